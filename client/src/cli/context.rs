@@ -36,6 +36,7 @@ use super::terminal::phrase::read_secret;
 use super::terminal::screen::Screen;
 
 /// What a command needs in order to open the selected vault and to report to the user.
+#[derive(Clone)]
 pub(super) struct CommandContext<'a> {
     pub(super) options: CommonOptions,
     pub(super) screen: &'a Screen,

@@ -268,7 +268,7 @@ async fn finish_setup(
     first_run: FirstRun,
 ) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let vault = &outcome.join.vault;
+    let vault = &outcome.local_setup.vault;
     let is_recovery = outcome.is_recovery;
     let mut exit_code = ExitCode::Success;
     // The first backup is skipped while the cluster has no second node, and when files are being recovered.
@@ -383,7 +383,7 @@ fn status_page_url(node_info: &NodeInfo) -> Option<String> {
 
 /// Prints the state of the node, the vault and the nightly backup, as a table or as JSON.
 fn print_summary(screen: &Screen, outcome: &SetupOutcome<'_>) -> anyhow::Result<()> {
-    let vault = &outcome.join.vault;
+    let vault = &outcome.local_setup.vault;
     let has_passphrase = vault.needs_passphrase()? == Some(true);
     let summary = SetupSummary { outcome, vault, node_info: outcome.join_outcome.node_info.as_ref(), has_passphrase };
     if screen.json {
@@ -415,7 +415,7 @@ impl SetupSummary<'_> {
             "cluster": self.vault.settings()?.cluster.to_string(),
             "name": self.vault.name(),
             "space": options.space.0,
-            "service": self.node_info.is_some() && self.outcome.join.node.is_service(),
+            "service": self.node_info.is_some() && self.outcome.local_setup.node.is_service(),
             "folders": options.folders.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>(),
             "nightly": self.backup_time(),
             "passphrase": self.has_passphrase,
@@ -424,7 +424,7 @@ impl SetupSummary<'_> {
     }
 
     fn to_table(&self) -> anyhow::Result<Table> {
-        let mut table = Table::new(0, &[]);
+        let mut table = Table::default();
         if self.node_info.is_some() {
             table.labelled_row("node", self.describe_node());
         } else {
@@ -448,7 +448,7 @@ impl SetupSummary<'_> {
     }
 
     fn describe_node(&self) -> String {
-        let node = &self.outcome.join.node;
+        let node = &self.outcome.local_setup.node;
         let starts_at_boot = node.is_service() || node.is_in_container();
         let lifetime = if starts_at_boot { "starts with the machine" } else { "runs only until the machine stops" };
         format!("gives {}, and {lifetime}", self.outcome.join_options.space)

@@ -56,11 +56,13 @@ impl<'a> EraseOperation<'a> {
     pub(crate) async fn plan(session: &'a Session, path: &[u8], host: Option<String>) -> anyhow::Result<Self> {
         let erasure = Erasure::new(path, host.clone())?;
         let state = session.state().await?;
+        // The backups may have the same files under another path, to which a symlink above `path` leads.
         let erasure = Box::pin(erasure.following_links(session, &state)).await?;
         let preview = Box::pin(erasure.preview(session, &state)).await?;
         #[cfg(unix)]
         let preview = {
             let mut preview = preview;
+            // `live_path` is the path among the vault's live files, which is where a mount would have changed it.
             if let Some(path) = erasure.live_path() {
                 preview.is_staged = stagings::is_staged(session, &path).await?;
             }
@@ -95,19 +97,20 @@ impl<'a> EraseOperation<'a> {
         let _work_lock =
             work_lock.context(Message::plain("a backup is running, so nothing was erased. Try again after it"))?;
         let is_excluded = self.exclude_from_nightly_backup()?;
-        let erased = async {
+        let erasing = async {
             let (rewritten, stagings) = Box::pin(self.rewrite(observer)).await?;
             let erased =
                 Box::pin(self.erasure.finish(self.session, rewritten, ends_grace_period, progress, observer)).await?;
             anyhow::Ok((erased, stagings))
         };
-        let (erased, stagings) = erased.await.context(Message::plain(if is_excluded {
+        let (erased, stagings) = erasing.await.context(Message::plain(if is_excluded {
             "the nightly backup leaves the path out now, but the erasure has not ended"
         } else {
             "the erasure has not ended"
         }))?;
         if is_excluded {
-            // Back up now, because a recovery takes the list of folders from the last backup.
+            // Back up now, so that the last backup carries the edited profile. A later recovery of this computer takes
+            // its list of folders from there.
             AgentFolder::of(home).request_run(vault)?;
         }
         let messages = self.describe_outcome(&erased, stagings, is_excluded);
@@ -155,6 +158,7 @@ impl<'a> EraseOperation<'a> {
         let resolved_path = self.erasure.real_path();
         let local_path = resolved_path.strip_prefix(b"/").and_then(names::local).filter(|local| !local.is_symlink());
         let Some(local_path) = local_path.as_deref().and_then(Path::to_str) else { return Ok(None) };
+        // The profile's key `paths` lists the folders to back up.
         let had_folders = !profile.paths("paths")?.is_empty();
         self.remove_folders_below_typed_path(&mut profile)?;
         // Drop the path itself (the empty suffix), and the journal files if it is a database.
@@ -163,7 +167,8 @@ impl<'a> EraseOperation<'a> {
         }
         let refusal =
             "that is all that this computer backs up, so nothing was erased. Choose another folder to keep first";
-        ensure!(!had_folders || !profile.paths("paths")?.is_empty(), SystemError::Refused(Message::plain(refusal)));
+        let has_removed_all_folders = had_folders && profile.paths("paths")?.is_empty();
+        ensure!(!has_removed_all_folders, SystemError::Refused(Message::plain(refusal)));
         Ok(Some(profile))
     }
 

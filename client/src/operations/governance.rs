@@ -83,8 +83,10 @@ impl<'a> ClusterAdmin<'a> {
     /// | case | decision |
     /// |---|---|
     /// | `is_permanent` is set, or the node is online | evict it |
-    /// | it is offline | declare it lost |
-    /// | it is offline and reported stolen | evict it, unless the plan needs no cluster key and so cannot evict |
+    /// | it is offline and reported stolen | evict it if the plan needs the cluster key anyway, else declare it lost |
+    /// | any other offline node | declare it lost |
+    ///
+    /// The only plan that needs no cluster key declares the other node of a cluster of two lost.
     pub(crate) fn plan_removal(
         &self,
         node_ids: &[String],

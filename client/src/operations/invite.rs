@@ -29,9 +29,10 @@ impl<'a> Inviter<'a> {
         Ok(Self { node, node_info: node.require_running()? })
     }
 
-    /// Returns the stored spelling of the existing member with this name, if any. A member is found by a vault that has
-    /// not ended, or else by a node. An invite under that name adds to the member's nodes and to the space they may
-    /// use.
+    /// Returns the stored spelling of the existing member with this name, if any. An invite under that name would add
+    /// to this member's nodes and share.
+    ///
+    /// Somebody counts as a member by owning a node, or a vault that the founder has not ended.
     pub(crate) fn member_named(&self, name: &str) -> Option<String> {
         let table = self.node_info.member_table()?;
         let zone = table.admin_records().zone_of(strip_blanks_and_quotes(name));
@@ -50,8 +51,8 @@ impl<'a> Inviter<'a> {
         let Some(table) = self.node_info.member_table() else { return Vec::new() };
         let mut labels = table.names().labels();
         labels.retain(|node, _| {
-            let mut names =
-                table.record(node).map(|record| record.cert.zone()).into_iter().chain(table.names().name(node));
+            let owner_name = table.record(node).map(|record| record.cert.zone());
+            let mut names = owner_name.into_iter().chain(table.names().name(node));
             names.any(|known| same_name(known, name)) && self.node_info.absent_nodes.contains(&node.to_string())
         });
         labels.into_iter().map(|(node, label)| OfflineNode { node, label }).collect()
@@ -78,7 +79,7 @@ impl<'a> Inviter<'a> {
 
     /// Returns the unused invites. If `cancel` holds a name or an id, cancels the matching invites and returns only
     /// those.
-    pub(crate) fn pending_invites(&self, cancel: Option<String>) -> Result<Vec<OpenInvite>, SystemError> {
+    pub(crate) fn list_or_cancel(&self, cancel: Option<String>) -> Result<Vec<OpenInvite>, SystemError> {
         let Reply::Invites(open) = self.node.call(&Request::ListOrCancelInvites { cancel })? else {
             return unexpected_reply();
         };

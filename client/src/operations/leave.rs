@@ -52,7 +52,7 @@ pub(crate) enum StagedChanges {
     Discard,
 }
 
-/// Whether stopping a vault's mounts uploaded any staged changes.
+/// Whether flushing a vault's mounts uploaded any staged changes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MountOutcome {
     NothingUploaded,
@@ -70,7 +70,7 @@ pub(crate) struct LeaveOutcome {
 }
 
 impl<'a> LeaveOperation<'a> {
-    /// Finds the node and the vaults that a join has set up, or the node in `data`. Changes nothing.
+    /// Finds the node and the vaults that `potluck join` has set up, or the node in `data`. Changes nothing.
     pub(crate) fn survey(host: HostContext<'a>, data: Option<PathBuf>) -> Result<Self, SystemError> {
         refuse_sudo()?;
         let node = LocalNode::find(host, data)?;
@@ -149,8 +149,12 @@ impl<'a> LeaveOperation<'a> {
         if reachable_count == 1 {
             return Some(LeaveObstacle::Isolated);
         }
-        // If the dry run gives no answer, refuse instead of guessing.
-        let why = self.dry_run().unwrap_or_else(|error| Some(error.to_string()))?;
+        let why = match self.dry_run() {
+            Ok(None) => return None,
+            Ok(Some(why)) => why,
+            // If the dry run gives no answer, refuse instead of guessing.
+            Err(error) => error.to_string(),
+        };
         Some(LeaveObstacle::NeededForRedundancy { why, up: reachable_count, all: member_count })
     }
 
@@ -188,20 +192,20 @@ impl CheckedLeave<'_> {
     /// `ask_passphrase` is called for each required passphrase before anything changes. The node writes its progress to
     /// `progress`.
     ///
-    /// `settle_mounts` stops a vault's mounts, and uploads or discards their staged changes. It must succeed for each
-    /// vault before the first change, and again at the end, which may be days later: after a leave nothing uploads
-    /// staged changes, and the user may delete their folder.
+    /// `flush_mounts` fails if a vault is still mounted for writing, and otherwise uploads or discards its staged
+    /// changes. After a leave nothing uploads such changes, and the user may delete their folder. So it is called for
+    /// each vault before the first change, and again after the drain, which may take days.
     pub(crate) async fn run<E: From<SystemError>>(
         self,
         vault_to_delete: Option<Session>,
         delete: impl AsyncFnOnce(Session) -> Result<ExitCode, E>,
-        settle_mounts: impl AsyncFn(&VaultFolder, StagedChanges) -> Result<MountOutcome, E>,
+        flush_mounts: impl AsyncFn(&VaultFolder, StagedChanges) -> Result<MountOutcome, E>,
         ask_passphrase: impl Fn(&VaultFolder) -> Result<Passphrase, E>,
         progress: Stdio,
     ) -> Result<LeaveOutcome, E> {
         let LeaveOperation { host, node, node_info, vaults } = self.leave;
         let deleted_vault = vault_to_delete.as_ref().map(|session| session.folder().clone());
-        let nightlies = self.prepare_vaults(deleted_vault.as_ref(), &settle_mounts, ask_passphrase).await?;
+        let nightlies = self.prepare_vaults(deleted_vault.as_ref(), &flush_mounts, ask_passphrase).await?;
         self.end_nightly_backups(&nightlies)?;
         if let Some(session) = vault_to_delete {
             delete_vault(session, delete).await?;
@@ -217,7 +221,7 @@ impl CheckedLeave<'_> {
             nightly.backup.revocations.revoke(*host, &nightly.passphrase, RevocationCause::Leave).await;
         }
         for vault in vaults.iter().filter(|vault| deleted_vault.as_ref() != Some(*vault)) {
-            settle_mounts(vault, StagedChanges::Upload).await?;
+            flush_mounts(vault, StagedChanges::Upload).await?;
         }
 
         let has_cluster_key = node_info.as_ref().is_some_and(|node_info| node_info.has_cluster_key);
@@ -228,19 +232,19 @@ impl CheckedLeave<'_> {
         Ok(LeaveOutcome { emptied: self.drains, erased: erases_data, vault_ended: deleted_vault.is_some() })
     }
 
-    /// Stops each vault's mounts, and asks for its passphrase if that is needed. Returns one entry for each vault.
+    /// Flushes each vault's mounts, and asks for its passphrase if that is needed. Returns one entry for each vault.
     async fn prepare_vaults<E: From<SystemError>>(
         &self,
         deleted_vault: Option<&VaultFolder>,
-        settle_mounts: &impl AsyncFn(&VaultFolder, StagedChanges) -> Result<MountOutcome, E>,
+        flush_mounts: &impl AsyncFn(&VaultFolder, StagedChanges) -> Result<MountOutcome, E>,
         ask_passphrase: impl Fn(&VaultFolder) -> Result<Passphrase, E>,
     ) -> Result<Vec<NightlyToEnd>, E> {
         let mut nightlies = Vec::new();
         for vault in &self.leave.vaults {
             let is_deleted = deleted_vault == Some(vault);
             let changes = if is_deleted { StagedChanges::Discard } else { StagedChanges::Upload };
-            // Check again after an upload: the new stripes may be wider than the earlier ones, and need this node.
-            if settle_mounts(vault, changes).await? == MountOutcome::Uploaded && self.drains {
+            // Check again after an upload: the new stripes may have more shards than the other nodes can take.
+            if flush_mounts(vault, changes).await? == MountOutcome::Uploaded && self.drains {
                 self.leave.check_can_drain()?;
             }
             // A vault that is being deleted needs no passphrase here, because the deletion revokes all its devices.

@@ -6,10 +6,14 @@
 //! remaining questions, and `execution` makes the changes. No node is created before the last question about space,
 //! and an interrupted run can be repeated.
 //!
-//! A `LocalSetup` holds what an inspection (*survey*) of this computer has found, and has the methods that set it up.
-//! An `Admission` says how its node gets into the cluster: by founding it, by an invite, by succeeding the member's
-//! lost node, or not at all, if the computer is already a member or gets no node. A node's *zone* is the name of its
-//! member.
+//! Two types from `system::join` run through all steps:
+//!
+//! - An `Admission` says how the node gets into the cluster: by founding it, by an invite, or by the cluster key.
+//!   `AlreadyMember` means that nothing is admitted, because the computer is a member already or gets no node.
+//! - A `LocalSetup` holds what a *survey* (an inspection) of this computer has found, and has the methods that set it
+//!   up. A survey with `AlreadyMember` can fail with `NotInvited`, which says that an invite is needed.
+//!
+//! A node's *zone* is the name of its member.
 
 mod execution;
 mod existing_vault;
@@ -53,7 +57,7 @@ use self::prompter::{Wizard, reject};
 pub(crate) use self::reachability::{
     DHT_TERMS, could_become_second_public_node, has_external_address, lan_address, parse_external_address,
 };
-pub(crate) use self::recovery_plan::as_of;
+pub(crate) use self::recovery_plan::computer_at_backup;
 use self::succession::Succession;
 pub(crate) use self::succession::parse_cluster_key;
 use crate::system::error::SystemError;
@@ -141,7 +145,7 @@ pub(crate) struct RecoveryOptions {
 /// The result of a completed setup.
 pub(crate) struct SetupOutcome<'a> {
     /// The computer's state before the setup, the options that were applied, and the result.
-    pub(crate) join: LocalSetup<'a>,
+    pub(crate) local_setup: LocalSetup<'a>,
     pub(crate) join_options: JoinOptions,
     pub(crate) join_outcome: JoinOutcome,
     /// Whether the agent is restoring a lost computer's files.
@@ -234,18 +238,18 @@ pub(crate) async fn set_up<'a, P: Prompter>(
     let began_ms = (host.environment.clock)();
     let mode = resolve_mode(host, wizard, options, mode)?;
     let (admission, opened_vault) = run_mode_specific_steps(host, wizard, options, mode).await?;
-    // A user who gives the cluster key wants a node, unless a vault was opened above: a recovery adds its node only at
-    // the end.
+    // Without `--space`, giving the cluster key asks for a node. A recovery, which has opened a vault above, is the
+    // exception: it adds its node only at the end, in `execution`.
     let wants_node = match options.space {
         Some(space) => space.0 > 0,
         None => options.cluster_key.is_some() && opened_vault.is_none(),
     };
-    let mut join = prepare_join(host, wizard, options, admission.clone(), wants_node).await?;
-    prompter.prepare(&join.vault)?;
+    let mut local_setup = survey_or_replace_lost_node(host, wizard, options, admission.clone(), wants_node).await?;
+    prompter.check_can_deliver_sheet(&local_setup.vault)?;
 
     let mut answers = EarlyAnswers { cluster: None, name: None, opened_vault, began_ms };
     if let Admission::Invited(token) = &admission {
-        answers.cluster = preview_cluster(&join, token, options).await?;
+        answers.cluster = preview_cluster(&local_setup, token, options).await?;
         // If the invited member already has a vault, offer to recover it instead of creating a second one.
         if wants_existing_vault(wizard, answers.cluster.as_ref())? {
             let addresses = Vec::from_iter(token.addresses.iter().map(ToString::to_string)).join(",");
@@ -253,10 +257,10 @@ pub(crate) async fn set_up<'a, P: Prompter>(
             answers.opened_vault =
                 Some(Box::pin(lost_computer::recover(host, wizard, options, inviter_address)).await?);
             // The recovery has set the vault up, so the first survey is out of date.
-            join = survey(host, options, admission)?;
+            local_setup = survey(host, options, admission)?;
         }
     }
-    execution::execute(host, wizard, options, join, answers).await
+    execution::execute(host, wizard, options, local_setup, answers).await
 }
 
 /// Inspects the computer without changing it.
@@ -286,7 +290,7 @@ fn resolve_mode<P: Prompter>(
 
 /// Surveys the computer. If `admission` does not allow a node but one is wanted, tries to join as the replacement of
 /// the member's lost node instead.
-async fn prepare_join<'a, P: Prompter>(
+async fn survey_or_replace_lost_node<'a, P: Prompter>(
     host: HostContext<'a>,
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
@@ -296,36 +300,38 @@ async fn prepare_join<'a, P: Prompter>(
     let surveyed = survey(host, options, admission);
     let lacks_invite = match &surveyed {
         // The survey also succeeds after an interrupted replacement, which has left an empty data directory.
-        Ok(join) => wants_node && !join.may_have_node(),
+        Ok(local_setup) => wants_node && !local_setup.may_have_node(),
         Err(error) => matches!(error, SystemError::NotInvited),
     };
     let succession = Succession { host, wizard, options };
-    if lacks_invite && let Some(join) = succession.prepare_join_after_recovery().await? {
-        return Ok(join);
+    if lacks_invite && let Some(local_setup) = succession.prepare_join_after_recovery().await? {
+        return Ok(local_setup);
     }
     Ok(surveyed?)
 }
 
-/// Returns what an invited person without a vault may see of the cluster. A non-interactive run needs this preview only
-/// if it creates no node. Otherwise its new node provides the same information.
+/// Returns what an invited person may see of the cluster, or `None` if the vault exists or no preview is needed.
+///
+/// An interactive run needs the preview for its questions. A non-interactive run needs it only if it creates no node,
+/// because a new node provides the same information later.
 async fn preview_cluster(
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     token: &ShortToken,
     options: &SetupOptions,
 ) -> Result<Option<ClusterPreview>, SystemError> {
     let needs_preview = options.is_interactive || options.space == Some(ByteSize(0));
-    if join.vault.is_set_up() || !needs_preview {
+    if local_setup.vault.is_set_up() || !needs_preview {
         return Ok(None);
     }
-    if let Some(node_info) = join.existing_node() {
+    if let Some(node_info) = local_setup.existing_node() {
         return Ok(ClusterPreview::of_node(node_info));
     }
-    // A key file means that an earlier run may already have used the token.
-    let has_key_file = join.vault.needs_passphrase()?.is_some();
+    // A key file means that an earlier run may already have used the token. `needs_passphrase` is `None` without one.
+    let has_key_file = local_setup.vault.needs_passphrase()?.is_some();
     if has_key_file {
         return Ok(None);
     }
-    Ok(Some(ClusterPreview::fetch(join.host(), token).await?))
+    Ok(Some(ClusterPreview::fetch(local_setup.host(), token).await?))
 }
 
 /// Asks an invited member who already has a vault whether to recover that one.
@@ -352,6 +358,7 @@ async fn run_mode_specific_steps<P: Prompter>(
     let is_recovery_begun = lost_computer::recovery_marker(&host.existing_or_new_vault()?).exists();
     let recover = || Box::pin(lost_computer::recover(host, wizard, options, None));
     Ok(match mode {
+        // An earlier run was interrupted before it had saved its recovery's plan. Resume that, which needs a user.
         SetupMode::Auto | SetupMode::Invited(_) if is_recovery_begun && !options.is_interactive => {
             return Err(SystemError::RecoveryLacksPlan.into());
         }

@@ -1,6 +1,6 @@
 //! Validates and changes the amount of disk space that the local node offers to the cluster.
 //!
-//! An *offer* is that amount. The parameter `join` describes this computer's current setup, including its node.
+//! An *offer* is that amount. A `LocalSetup` describes how this computer is set up, including its node.
 
 use potluck_engine::human;
 use potluck_engine::message::Message;
@@ -14,8 +14,8 @@ use crate::system::join::{JoinOptions, LocalSetup, NewDisks};
 pub(crate) const MIN_OFFER: u64 = 10_000_000;
 
 /// Rejects an offer below `MIN_OFFER`, unless it is zero or the node's current capacity.
-pub(crate) fn check_minimum(join: &LocalSetup<'_>, space: ByteSize) -> Result<ByteSize, SystemError> {
-    if (1..MIN_OFFER).contains(&space.0) && join.current_capacity() != Some(space.0) {
+pub(crate) fn check_minimum(local_setup: &LocalSetup<'_>, space: ByteSize) -> Result<ByteSize, SystemError> {
+    if (1..MIN_OFFER).contains(&space.0) && local_setup.current_capacity() != Some(space.0) {
         let why = format!("{} is too little: give at least {}", human::size(space.0), human::size(MIN_OFFER));
         return Err(SystemError::Refused(Message::plain(why)));
     }
@@ -24,18 +24,23 @@ pub(crate) fn check_minimum(join: &LocalSetup<'_>, space: ByteSize) -> Result<By
 
 /// Returns the largest possible offer in bytes, counting the new `disks`: the free space plus what the node already
 /// stores on disks that it keeps. The result is never less than the current capacity.
-pub(crate) fn largest_offer(join: &LocalSetup<'_>, disks: NewDisks<'_>) -> Result<u64, SystemError> {
-    let capacity = join.current_capacity().unwrap_or(0);
+pub(crate) fn largest_offer(local_setup: &LocalSetup<'_>, disks: NewDisks<'_>) -> Result<u64, SystemError> {
+    let capacity = local_setup.current_capacity().unwrap_or(0);
     // Shards that move need free space on the new disks. If the node does not report its usage, assume that it is full.
-    let staying_bytes = if join.moves_shards_to(disks) { 0 } else { join.stored_bytes.unwrap_or(capacity) };
-    Ok(join.free_space(disks)?.saturating_add(staying_bytes).max(capacity))
+    let staying_bytes =
+        if local_setup.moves_shards_to(disks) { 0 } else { local_setup.stored_bytes.unwrap_or(capacity) };
+    Ok(local_setup.free_space(disks)?.saturating_add(staying_bytes).max(capacity))
 }
 
 /// Rejects an offer that this computer cannot make. `max_offer` is the result of `largest_offer`.
-pub(crate) fn check_offer(join: &LocalSetup<'_>, space: ByteSize, max_offer: u64) -> Result<ByteSize, SystemError> {
+pub(crate) fn check_offer(
+    local_setup: &LocalSetup<'_>,
+    space: ByteSize,
+    max_offer: u64,
+) -> Result<ByteSize, SystemError> {
     let refusal = match space.0 {
-        0 if join.is_founding() => Message::plain("the first machine has to give some space"),
-        0 if join.existing_node().is_some() => Message::new(
+        0 if local_setup.is_founding() => Message::plain("the first machine has to give some space"),
+        0 if local_setup.existing_node().is_some() => Message::new(
             "This machine has the others' data. To give nothing, leave the club.",
             "this machine has the others' data: 'potluck leave' hands it over",
         ),
@@ -43,26 +48,26 @@ pub(crate) fn check_offer(join: &LocalSetup<'_>, space: ByteSize, max_offer: u64
         bytes if bytes > max_offer && human::size(bytes) != human::size(max_offer) => {
             Message::plain(format!("the disk has not that much: it has room for {}", human::size(max_offer)))
         }
-        _ => return check_minimum(join, space),
+        _ => return check_minimum(local_setup, space),
     };
     Err(SystemError::Refused(refusal))
 }
 
 /// A change of an existing node's capacity.
 pub(crate) struct SpaceChange<'a> {
-    pub(crate) join: &'a LocalSetup<'a>,
+    pub(crate) local_setup: &'a LocalSetup<'a>,
     pub(crate) space: ByteSize,
 }
 
 impl SpaceChange<'_> {
     /// Returns the consequences for the cluster, or `None` if the node does not answer.
     pub(crate) fn preview(&self) -> Option<ChangePreview> {
-        if is_node_running(self.join) { self.join.node.preview_capacity(self.space.0) } else { None }
+        if is_node_running(self.local_setup) { self.local_setup.node.preview_capacity(self.space.0) } else { None }
     }
 
     /// Returns a warning if the node holds more than the new capacity, so that its disk is not freed at once.
     pub(crate) fn excess_warning(&self) -> Option<Message> {
-        let held = self.join.stored_bytes.filter(|held| *held > self.space.0)?;
+        let held = self.local_setup.stored_bytes.filter(|held| *held > self.space.0)?;
         let amounts = format!("holds {}, which is {} more", human::size(held), human::size(held - self.space.0));
         Some(Message::new(
             format!("This machine {amounts}. That stays on its disk until other machines can take it over."),
@@ -75,20 +80,20 @@ impl SpaceChange<'_> {
 
     /// Applies the new capacity. A running node is restarted only if it cannot be resized live.
     pub(crate) fn apply(&self) -> Result<(), SystemError> {
-        let Self { join, space } = *self;
-        if is_node_running(join) {
-            let is_applied_live = join.node.resize(space.0)?;
+        let Self { local_setup, space } = *self;
+        if is_node_running(local_setup) {
+            let is_applied_live = local_setup.node.resize(space.0)?;
             if is_applied_live {
                 return Ok(());
             }
         }
         // This saves the capacity, and starts or restarts the node.
-        join.start_node(&JoinOptions { space, ..JoinOptions::default() })?;
+        local_setup.start_node(&JoinOptions { space, ..JoinOptions::default() })?;
         Ok(())
     }
 }
 
-fn is_node_running(join: &LocalSetup<'_>) -> bool {
+fn is_node_running(local_setup: &LocalSetup<'_>) -> bool {
     // Only a running node reports the cluster's members.
-    join.existing_node().is_some_and(|node_info| node_info.member_counts.is_some())
+    local_setup.existing_node().is_some_and(|node_info| node_info.member_counts.is_some())
 }

@@ -189,7 +189,7 @@ fn show_settings(context: &CommandContext<'_>, vault: &VaultFolder, settings: &A
         object["notify"] = json!(settings.notify.channels());
         return Ok(screen.object(&object)?);
     }
-    let mut table = Table::new(0, &[]);
+    let mut table = Table::default();
     let (hour, minute) = settings.time;
     table.labelled_row("backs up", format!("every {}, counted from {hour:02}:{minute:02}", Span(settings.every)));
     table.labelled_row("hours", settings.hours.to_string());

@@ -93,7 +93,8 @@ fn print_matches(context: &CommandContext<'_>, found: &[FindMatch]) -> anyhow::R
     if found.is_empty() {
         return Ok(screen.remark("no matches: a pattern must fit a whole name, so write '*word*' for a part of one")?);
     }
-    let mut table = Table::new(0, &[1, 3]);
+    let right_aligned_columns = [1, 3];
+    let mut table = Table::new(0, &right_aligned_columns);
     table.header(&["SNAPSHOT", "", "CHANGED", "SIZE", "PATH"]);
     for one in found {
         let FindMatch { key, entry, .. } = one;

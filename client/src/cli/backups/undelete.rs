@@ -11,11 +11,11 @@ use potluck_engine::tasks::waiting;
 use potluck_engine::{ExitCode, dates, human, tasks};
 use serde_json::json;
 
-use super::snapshots::snapshot_row;
+use super::snapshots::{snapshot_row, snapshot_table};
 use crate::cli::context::CommandContext;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::screen::Screen;
-use crate::cli::terminal::table::{Cell, Table};
+use crate::cli::terminal::table::Cell;
 
 #[derive(Debug, Args)]
 #[command(
@@ -56,8 +56,7 @@ pub(crate) async fn undelete(context: &CommandContext<'_>, undelete: UndeleteArg
         } else if forgotten.is_empty() {
             screen.remark("no snapshot was forgotten recently")?;
         } else {
-            let mut table = Table::new(0, &[3]);
-            table.header(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
+            let mut table = snapshot_table("");
             for snapshot in &forgotten {
                 table.row(snapshot_row(snapshot, Cell::styled("forgotten", Style::new().red())));
             }

@@ -290,7 +290,7 @@ impl PathDetails {
     /// Returns the details as a table. The root has an empty key, so it is shown as `typed_path`, or else as a slash.
     fn to_table(&self, typed_path: &[u8]) -> Table {
         let entry = &self.entry;
-        let mut table = Table::new(0, &[]);
+        let mut table = Table::default();
         let path = if self.key.is_empty() { typed_path } else { &self.key[..] };
         table.labelled_row("path", human::name(if path.is_empty() { b"/" } else { path }));
         table.labelled_row("kind", kind_name(entry.kind));

@@ -312,7 +312,8 @@ fn degraded_stripes_table(degraded_stripes: &[DegradedStripe]) -> Table {
         let scheme = stripe.scheme.map(|scheme| (scheme.k(), scheme.m()));
         groups.entry((stripe.tolerated_losses(), scheme, stripe.proved)).or_default().push(stripe);
     }
-    let mut table = Table::new(0, &[0, 1]);
+    let right_aligned_columns = [0, 1];
+    let mut table = Table::new(0, &right_aligned_columns);
     table.header(&["BLOCKS", "PIECES IN PLACE", "SCHEME", "FOR EXAMPLE"]);
     for ((_, _, proved), stripes) in groups {
         let scheme = stripes[0].scheme.map_or_else(|| "not known".into(), |scheme| scheme.to_string());

@@ -62,8 +62,7 @@ pub(crate) async fn copy(context: &CommandContext<'_>, args: CopyArgs) -> anyhow
         let must_exist = args.verify || args.free;
         refuse_wrong_place(&path, must_exist)?;
     }
-    // `via_node(None)` only clones the context.
-    let mut context = context.via_node(None);
+    let mut context = context.clone();
     // With `--from`, also use the copy itself as a source. The other folders may be older and not know that a device
     // was revoked, and an update from them alone would lose that revocation.
     if !is_new && context.has_source_folders() {

@@ -121,7 +121,7 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
             "lost": plan.losses.all,
         }))?;
     } else {
-        let mut table = Table::new(0, &[]);
+        let mut table = Table::default();
         table.labelled_row(
             "present files",
             format!("{}, {}", human::count(state.file_count, "file"), human::size(state.bytes)),

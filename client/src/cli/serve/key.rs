@@ -119,7 +119,7 @@ pub(super) fn run(screen: &Screen, vault: &VaultFolder, command: KeyCommand) -> 
         }
         KeyCommand::List(_) => {
             let all = keys.list()?;
-            let mut table = Table::new(0, &[]);
+            let mut table = Table::default();
             let columns = ["name", "id", "rights", "folder"];
             table.header(&columns);
             for key in all.iter().map(object) {

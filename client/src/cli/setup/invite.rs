@@ -52,7 +52,7 @@ pub(crate) fn invite(context: &CommandContext<'_>, args: &Invite) -> anyhow::Res
     let inviter = Inviter::of(&node)?;
     if args.list || args.cancel.is_some() {
         let lines =
-            OpenInvite::lines(&inviter.pending_invites(args.cancel.clone())?, args.cancel.is_some(), screen.json);
+            OpenInvite::lines(&inviter.list_or_cancel(args.cancel.clone())?, args.cancel.is_some(), screen.json);
         lines.iter().try_for_each(|line| screen.line(line))?;
         return Ok(ExitCode::Success);
     }

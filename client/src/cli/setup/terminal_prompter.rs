@@ -394,7 +394,7 @@ impl Prompter for TerminalPrompter<'_> {
     }
 
     /// Checks, before a new vault is created, that its recovery sheet can be written to a file or shown.
-    fn prepare(&self, vault: &VaultFolder) -> anyhow::Result<()> {
+    fn check_can_deliver_sheet(&self, vault: &VaultFolder) -> anyhow::Result<()> {
         if vault.is_set_up() {
             return Ok(());
         }
@@ -410,7 +410,7 @@ impl Prompter for TerminalPrompter<'_> {
 
     /// Obtains the recovery phrase of a local vault, either `for_locking` it or for giving it a new node or key. Before
     /// locking, the user must supply the phrase even if this computer has it, to prove that a copy exists.
-    fn words(&self, for_locking: bool) -> anyhow::Result<VaultSecret> {
+    fn ask_phrase_of_local_vault(&self, for_locking: bool) -> anyhow::Result<VaultSecret> {
         if for_locking { sheet::require_phrase(self.context) } else { self.context.recovery_phrase() }
     }
 
@@ -431,7 +431,7 @@ impl Prompter for TerminalPrompter<'_> {
     }
 
     /// Writes the sheet to its file, or shows it. Returns whether the phrase is now safe outside this computer.
-    fn hand_over(&self, sheet: &RecoverySheet, is_new: bool) -> anyhow::Result<bool> {
+    fn deliver_sheet(&self, sheet: &RecoverySheet, is_new: bool) -> anyhow::Result<bool> {
         let screen = self.context.screen;
         if !is_new && !self.accepts_defaults {
             screen.remark("\nThe vault's words are the same as before. If you have them, compare your paper.")?;

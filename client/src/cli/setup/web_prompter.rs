@@ -132,13 +132,14 @@ pub(crate) async fn run_wizard(context: &CommandContext<'_>) -> anyhow::Result<(
     let prompter = WebPrompter { screen: context.screen };
     let outcome = Box::pin(setup::set_up(host_context(context), &prompter, SetupMode::Ask, &options)).await?;
     // If the setup has revoked a stolen computer, say what the user must still do about the theft.
-    let theft_warnings = outcome.lockout_report.iter().flat_map(|report| theft_advice(&outcome.join.vault, report));
+    let theft_warnings =
+        outcome.lockout_report.iter().flat_map(|report| theft_advice(&outcome.local_setup.vault, report));
     for advice in theft_warnings.chain(crate::os::lacks_disk_access().map(Message::plain)) {
         context.screen.warn_message(advice);
     }
     // A recovery ends with a backup of its own.
     if !outcome.is_recovery {
-        AgentFolder::of(&context.home).request_run(&outcome.join.vault)?;
+        AgentFolder::of(&context.home).request_run(&outcome.local_setup.vault)?;
     }
     Ok(())
 }
@@ -294,12 +295,12 @@ impl Prompter for WebPrompter<'_> {
     }
 
     /// Checks that a new vault's recovery sheet can be delivered. In the web UI it always can.
-    fn prepare(&self, _vault: &VaultFolder) -> anyhow::Result<()> {
+    fn check_can_deliver_sheet(&self, _vault: &VaultFolder) -> anyhow::Result<()> {
         Ok(())
     }
 
     /// Asks for the recovery phrase of a local vault, until the answer is a well-formed phrase.
-    fn words(&self, _for_locking: bool) -> anyhow::Result<VaultSecret> {
+    fn ask_phrase_of_local_vault(&self, _for_locking: bool) -> anyhow::Result<VaultSecret> {
         let needs_address = false;
         ask_until_valid(
             None,
@@ -323,7 +324,7 @@ impl Prompter for WebPrompter<'_> {
     }
 
     /// Shows the recovery sheet. Returns `true`, since the user has then proved that the phrase is on paper.
-    fn hand_over(&self, sheet: &RecoverySheet, _is_new: bool) -> anyhow::Result<bool> {
+    fn deliver_sheet(&self, sheet: &RecoverySheet, _is_new: bool) -> anyhow::Result<bool> {
         self.show_until_confirmed("sheet", &PrintedPaper::of_sheet(sheet))?;
         Ok(true)
     }

@@ -15,7 +15,7 @@ use crate::system::copies;
 
 /// Returns the rows below the verdict: the last backup, the agent, copies, space, nodes, problems and pending work.
 pub(super) fn table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table {
-    let mut table = Table::new(0, &[]);
+    let mut table = Table::default();
     table.labelled_row("last backup", Cell::shrinkable(last_backup(status)));
     if let Some(agent) = agent {
         table.labelled_row("Potluck", agent.describe());

@@ -23,7 +23,7 @@ const MAX_SHOWN_ACCOUNTS: usize = 12;
 const MAX_SHOWN_GAPS: usize = 4;
 
 pub(super) fn full_table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table {
-    let mut table = Table::new(0, &[]);
+    let mut table = Table::default();
     table.labelled_row("vault", status.vault.as_ref().map_or("none: this is the view of a node", VaultFolder::name));
     add_last_backup(status, &mut table);
     add_gaps(status, &mut table);

@@ -204,7 +204,7 @@ async fn list(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
 
 /// Returns one row for each device, with its rights and the period in which it has access.
 fn device_table(devices: &[Device], session: &Session, now_ms: u64) -> Table {
-    let mut table = Table::new(0, &[]);
+    let mut table = Table::default();
     table.header(&["device", "may", "since", "until"]);
     for device in devices {
         let until = match device.cert.expires_ms() {

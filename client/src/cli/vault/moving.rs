@@ -101,8 +101,7 @@ pub(super) async fn run(context: &CommandContext<'_>, args: MoveArgs) -> anyhow:
 
 /// Opens the vault called `name` in its cluster. `--from` applies only to the old vault, and is ignored here.
 async fn open_new_vault(context: &CommandContext<'_>, name: &str) -> anyhow::Result<Session> {
-    // Without an address, `via_node` only copies the context.
-    let mut new_context = context.via_node(None);
+    let mut new_context = context.clone();
     new_context.vault = Some(name.into());
     new_context.options.sources.clear();
     new_context.open().await

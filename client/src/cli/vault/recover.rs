@@ -125,8 +125,7 @@ async fn open_existing_vault(
     folder: &VaultFolder,
     phrase_file: Option<&Path>,
 ) -> anyhow::Result<RecoveredVault> {
-    // Without an address, `via_node` only copies the context.
-    let vault_context = CommandContext { vault: Some(folder.name().into()), ..context.via_node(None) };
+    let vault_context = CommandContext { vault: Some(folder.name().into()), ..context.clone() };
     let passphrase = vault_context.ask_passphrase()?;
     let session = vault_context.open_with(passphrase.clone()).await?;
     session.access().provide_phrase(read_secret(phrase_file)?)?;

@@ -63,7 +63,7 @@ pub(super) async fn run(context: &CommandContext<'_>) -> anyhow::Result<ExitCode
 
 /// Starts the table with the rows that identify the vault, its cluster and this device's rights.
 fn identity_table(session: &Session, up_count: usize, node_count: usize) -> Table {
-    let mut table = Table::new(0, &[]);
+    let mut table = Table::default();
     table.labelled_row("vault", Cell::styled(session.folder().name(), Style::new().bold()));
     table.labelled_row("id", session.vault_id().to_string());
     table.labelled_row("cluster", session.cluster_id().to_string());

@@ -107,7 +107,8 @@ impl EraseOperation<'_> {
         messages.extend(self.describe_kept_files().map(Message::plain));
         messages.extend(self.describe_duplicates().into_iter().map(Message::plain));
 
-        // The search for identical files did not cover what the mounts have uploaded since the plan was made.
+        // Say that the contents are gone only if that is certain: the erase covered all computers, and the search found
+        // no identical file. That search did not cover changes that mounts have uploaded since the plan was made.
         let has_no_duplicates = self.duplicates.is_complete && self.duplicates.paths.is_empty();
         let are_contents_gone = self.host.is_none() && is_gone_everywhere && has_no_duplicates && !stagings.had_changes;
         if are_contents_gone {
@@ -117,10 +118,13 @@ impl EraseOperation<'_> {
             messages.push(Message::plain(EXCLUDED_NOTE));
         }
         let involves_other_computers = self.preview.hosts.iter().any(|host| !same_name(host, self.session.host()));
-        if !is_excluded || !is_gone_everywhere || involves_other_computers {
+        let may_be_backed_up_again = !is_excluded || !is_gone_everywhere || involves_other_computers;
+        if may_be_backed_up_again {
             messages.push(Message::plain("If a computer still backs it up, leave it out there too, or it comes back."));
         }
-        // Some stripes still contain erased bytes if there was no space to repack them.
+
+        // Say when the space is free. `kept_until_ms` is the end of the deletion grace period, if one applies. Some
+        // stripes still contain erased bytes if there was no space to repack them.
         let has_stripes_to_repack = erased.stripes_left > 0;
         messages.push(Message::plain(match erased.kept_until_ms {
             Some(ms) => format!("{GRACE_PERIOD_NOTE} {}. Its room returns then.", human::date(ms)),

@@ -28,43 +28,47 @@ pub(super) async fn execute<'a, P: Prompter>(
     host: HostContext<'a>,
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: LocalSetup<'a>,
+    local_setup: LocalSetup<'a>,
     mut answers: EarlyAnswers,
 ) -> Result<SetupOutcome<'a>, P::Error> {
-    let mut join_options = complete_options(wizard, options, &join, &mut answers)?;
+    let mut join_options = complete_options(wizard, options, &local_setup, &mut answers)?;
     let EarlyAnswers { cluster, opened_vault, began_ms, .. } = answers;
-    let is_new_vault = !join.vault.is_set_up();
-    let node_info = start_node(host, wizard, options, &join, &join_options)?;
-    if !options.is_interactive && !join.vault.is_set_up() {
+
+    // Start the node.
+    let is_new_vault = !local_setup.vault.is_set_up();
+    let node_info = start_node(host, wizard, options, &local_setup, &join_options)?;
+    if !options.is_interactive && !local_setup.vault.is_set_up() {
         warn_about_second_vault(host, node_info.as_ref(), cluster);
     }
-    // A vault that was set up without this wizard may have other computers, whose notification targets suit this one
-    // too.
-    if join.has_vault_set_up_without_wizard() && !join_options.folders.is_empty() {
-        Box::pin(inherited_settings::copy_notification_targets(host, &join.vault, &join_options.passphrase)).await;
+    // If the vault exists but this wizard has not set it up, the member may have other computers. Copy their
+    // notification targets.
+    if local_setup.has_vault_set_up_without_wizard() && !join_options.folders.is_empty() {
+        Box::pin(inherited_settings::copy_notification_targets(host, &local_setup.vault, &join_options.passphrase))
+            .await;
     }
 
-    let is_recovery_requested = request_recovery(&join, opened_vault.as_ref())?;
-    let deliver = |secrets| deliver_secrets(wizard, options, &join, secrets);
-    let mut outcome = Box::pin(join.run(node_info, &join_options, deliver)).await?;
+    // Set up the vault, the nightly backup and the agent.
+    let is_recovery_requested = request_recovery(&local_setup, opened_vault.as_ref())?;
+    let deliver = |secrets| deliver_secrets(wizard, options, &local_setup, secrets);
+    let mut outcome = Box::pin(local_setup.run(node_info, &join_options, deliver)).await?;
     let restores_only = join_options.folders.is_empty();
-    UserChoices::change(&join.vault, |choices| choices.restores_only = restores_only)
+    UserChoices::change(&local_setup.vault, |choices| choices.restores_only = restores_only)
         .map_err(step("the choices are not saved"))?;
     // An agent that was already running may have finished the recovery before the setup got here.
-    let is_recovery = is_recovery_requested || has_recovery_ended_since(&join, began_ms);
+    let is_recovery = is_recovery_requested || has_recovery_ended_since(&local_setup, began_ms);
 
     if let Some(opened_vault) = &opened_vault {
         // The user has just been asked about the earlier backups, and needs no warning on how to restore them.
         outcome.previous_latest_snapshot = None;
-        let has_reported_node_lost = opened_vault.has_reported_node_lost;
-        if has_reported_node_lost && !join.may_have_node() {
-            outcome.node_info = replace_lost_node(wizard, options, &join, &mut join_options).await?;
+        // If the lost computer had a node and this one gets none otherwise, take that node's place.
+        if opened_vault.has_reported_node_lost && !local_setup.may_have_node() {
+            outcome.node_info = replace_lost_node(wizard, options, &local_setup, &mut join_options).await?;
         }
     }
     let is_first_setup = is_new_vault || opened_vault.is_some();
     report_final_warnings(host, wizard, &outcome, is_first_setup).await?;
     let lockout_report = opened_vault.and_then(|vault| vault.lockout_report);
-    Ok(SetupOutcome { join, join_options, join_outcome: outcome, is_recovery, began_ms, lockout_report })
+    Ok(SetupOutcome { local_setup, join_options, join_outcome: outcome, is_recovery, began_ms, lockout_report })
 }
 
 /// Warns if a computer with a node goes to sleep by itself, and if a test notification has not appeared.
@@ -95,22 +99,24 @@ fn warn_about_second_vault(host: HostContext<'_>, node_info: Option<&NodeInfo>, 
     }
 }
 
-/// Asks the agent to run a recovery that is waiting, or an incomplete one that the user has just taken up again with
-/// the recovery phrase. Returns whether there is one.
+/// Asks the agent to run a recovery, and returns whether there is one to run. That is:
+///
+/// - a pending recovery, which has not yet tried every file;
+/// - any other unfinished recovery, if the user has just taken it up again by entering the recovery phrase.
 ///
 /// Call this before the agent is started, because a later request would cause a second run and backup.
-fn request_recovery(join: &LocalSetup<'_>, opened_vault: Option<&OpenedVault>) -> Result<bool, SystemError> {
-    let has_recovery =
-        Recovery::is_pending(&join.vault) || (opened_vault.is_some() && Recovery::unfinished(&join.vault).is_some());
+fn request_recovery(local_setup: &LocalSetup<'_>, opened_vault: Option<&OpenedVault>) -> Result<bool, SystemError> {
+    let has_recovery = Recovery::is_pending(&local_setup.vault)
+        || (opened_vault.is_some() && Recovery::unfinished(&local_setup.vault).is_some());
     if has_recovery {
         // Every run of the agent continues a recovery before it backs up.
-        AgentFolder::of(join.host().home).request_run(&join.vault)?;
+        AgentFolder::of(local_setup.host().home).request_run(&local_setup.vault)?;
     }
     Ok(has_recovery)
 }
 
-fn has_recovery_ended_since(join: &LocalSetup<'_>, since_ms: u64) -> bool {
-    Recovery::read(&join.vault).ok().flatten().is_some_and(|recovery| recovery.ended_ms >= Some(since_ms))
+fn has_recovery_ended_since(local_setup: &LocalSetup<'_>, since_ms: u64) -> bool {
+    Recovery::read(&local_setup.vault).ok().flatten().is_some_and(|recovery| recovery.ended_ms >= Some(since_ms))
 }
 
 /// Shows the recovery sheet and, to a founder, the cluster key. Once the user has saved the cluster key, it is removed
@@ -118,17 +124,17 @@ fn has_recovery_ended_since(join: &LocalSetup<'_>, since_ms: u64) -> bool {
 fn deliver_secrets<P: Prompter>(
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     secrets: SetupSecrets,
 ) -> Result<bool, P::Error> {
-    let is_phrase_safe = wizard.prompter.hand_over(&secrets.sheet, secrets.is_new)?;
+    let is_phrase_safe = wizard.prompter.deliver_sheet(&secrets.sheet, secrets.is_new)?;
     let wants_keys_to_stay = options.lock == Some(false);
     if secrets.has_cluster_key
-        && let Some(key_words) = wizard.prompter.deliver_cluster_key(&join.node)?
+        && let Some(key_words) = wizard.prompter.deliver_cluster_key(&local_setup.node)?
         && !wants_keys_to_stay
-        && let Err(why) = join.node.remove_cluster_key(&key_words)
+        && let Err(why) = local_setup.node.remove_cluster_key(&key_words)
     {
-        join.host().listener.report(SetupEvent::ClusterKeyNotRemoved { data: join.node.data(), why });
+        local_setup.host().listener.report(SetupEvent::ClusterKeyNotRemoved { data: local_setup.node.data(), why });
     }
     Ok(is_phrase_safe)
 }
@@ -138,12 +144,12 @@ fn deliver_secrets<P: Prompter>(
 async fn replace_lost_node<P: Prompter>(
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     join_options: &mut JoinOptions,
 ) -> Result<Option<NodeInfo>, P::Error> {
-    let pending_bytes = Recovery::unfinished(&join.vault)
+    let pending_bytes = Recovery::unfinished(&local_setup.vault)
         .map_or(0, |recovery| recovery.plan.total_bytes.saturating_sub(recovery.tally.bytes));
-    let succession = Succession { host: join.host(), wizard, options };
+    let succession = Succession { host: local_setup.host(), wizard, options };
     let node_info = Box::pin(succession.create_successor(&join_options.passphrase, pending_bytes)).await?;
     if let Some(capacity) = node_info.as_ref().and_then(|node_info| node_info.capacity) {
         join_options.space = ByteSize(capacity);
@@ -156,14 +162,15 @@ fn start_node<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     join_options: &JoinOptions,
 ) -> Result<Option<NodeInfo>, P::Error> {
-    let Some(node_info) = join.start_node(join_options)? else { return Ok(None) };
-    let node_info = reachability::offer_dht_to_joiner(wizard, join, node_info, options)?;
-    let node_info = reachability::ask_external_address(host, wizard, join, node_info, options)?;
+    let Some(node_info) = local_setup.start_node(join_options)? else { return Ok(None) };
+    let node_info = reachability::offer_dht_to_joiner(wizard, local_setup, node_info, options)?;
+    let node_info = reachability::ask_external_address(host, wizard, local_setup, node_info, options)?;
 
-    // Let the node invite others, since an earlier run may have been interrupted right after its admission.
+    // A user who gives the cluster key expects the node to have the founder's role, so that it can invite. An earlier
+    // run may have been interrupted between the node's admission and that step.
     if let Some(words) = &options.cluster_key
         && !node_info.is_founding_node()
     {

@@ -110,9 +110,14 @@ impl DhtConsent {
     }
 }
 
-/// Asks for the recovery phrase, and opens its vault. The cluster's address is the one that the user types, or else the
-/// one in the environment, `default_address`, or those on the sheet. If no node answers, the DHT is searched, provided
-/// that the user agrees.
+/// Asks for the recovery phrase, and opens its vault. The cluster's address is the first of these that exists:
+///
+/// 1. the one that the user types;
+/// 2. the one from a flag, in `host.environment`;
+/// 3. `default_address`;
+/// 4. those on the sheet.
+///
+/// If no node answers, the DHT is searched, provided that the user agrees.
 ///
 /// If the vault's newest state is unreadable, this returns an earlier one.
 pub(super) async fn open<P: Prompter>(
@@ -151,6 +156,7 @@ pub(super) async fn open<P: Prompter>(
             // There was no address to try. An interactive run asks for one without showing an error. In a
             // non-interactive run, the question fails with `NoAddress`.
             Ok(None) => (!wizard.is_interactive).then_some(SystemError::NoAddress),
+            // The phrase is wrong: ask for it again, and keep the typed address unless a new one is given.
             Err(why @ (SessionError::WrongPhrase | SessionError::Join(JoinError::UnknownVault))) => {
                 let corrected = wizard.ask_again(Some(why.into()), ask_phrase, parse_sheet)?;
                 entered =
@@ -175,6 +181,7 @@ pub(super) async fn open<P: Prompter>(
 
 /// Obtains the passphrase that opens an existing key file, or that will protect a new one.
 fn ask_passphrase<P: Prompter>(wizard: &Wizard<'_, P>, vault: &VaultFolder) -> Result<Passphrase, P::Error> {
+    // `needs_passphrase` is `None` if there is no key file yet.
     let purpose = match vault.needs_passphrase().map_err(SystemError::from)? {
         Some(true) => PassphraseUse::Opening,
         _ if vault.is_set_up() => return Ok(None),

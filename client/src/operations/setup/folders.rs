@@ -55,7 +55,8 @@ pub(super) fn choose<P: Prompter>(
     let default_folders = preset_folders.clone().or(current_folders).or_else(|| Some(vec![std::env::home_dir()?]));
     let default_folders = default_folders
         .ok_or(SystemError::Refused(Message::details_only("HOME is not set: name what to keep with --folder")))?;
-    if !wizard.is_interactive || (preset_folders.is_some() && !asks_name) {
+    let has_question = asks_name || preset_folders.is_none();
+    if !wizard.is_interactive || !has_question {
         return Ok(FolderChoice { name: None, folders: default_folders, excluded: Vec::new() });
     }
     let login_name = ["USER", "USERNAME"].iter().find_map(|name| std::env::var(name).ok()).unwrap_or_default();
@@ -195,8 +196,12 @@ pub(super) fn resolve_target(typed_path: &Path) -> Result<PathBuf, SystemError> 
     }
 }
 
-/// Parses a typed list of folders. It tries these readings in order, and takes the first in which all paths exist: one
-/// path; a list with commas or semicolons; a list with commas and escaped spaces; a list with spaces.
+/// Parses a typed list of folders. Takes the first of these readings in which all paths exist:
+///
+/// 1. one path;
+/// 2. a list with commas or semicolons;
+/// 3. a list with commas and escaped spaces;
+/// 4. a list with spaces.
 fn parse_folder_list(answer: &str) -> Result<Vec<PathBuf>, SystemError> {
     if answer.eq_ignore_ascii_case("none") {
         return Ok(Vec::new());

@@ -1,8 +1,10 @@
 //! Copies a lost or replaced computer's settings to this one, from the record in its last backup.
 //!
-//! The *profile* is the nightly backup's TOML configuration file. A thief can make a stolen computer record anything.
-//! So the profile is split in two. Its *harmless* keys select files and limit bandwidth, and are applied without
-//! asking. All others *need consent*, because they can run commands or delete backups.
+//! `InheritedSettings::of` reads them, `describe` shows them to the user, and `apply` saves them.
+//!
+//! The *profile*, the nightly backup's TOML configuration file, is split in two. Its *harmless* keys select files and
+//! limit bandwidth, and are applied without asking. All others *need consent*, because they can run commands or delete
+//! backups. If a thief may have written the record, `distrust` makes almost all keys need consent.
 //!
 //! A *copy* is a replica of the vault in a local folder, usually on an external disk. A *gap* is a file that a backup
 //! lacks, and the user can accept that. The *snapshot form* of a path is the same on all systems: `C:\x` is `/C/x`.
@@ -86,6 +88,7 @@ fn split_profile(profile: Table, translator: &PathTranslator<'_>) -> SplitProfil
     let (mut harmless, mut needs_consent): (Table, Table) =
         profile.into_iter().partition(|(key, _)| BANDWIDTH_KEYS.contains(&key.as_str()));
     needs_consent.retain(|key, _| !["home", "vault", "paths"].contains(&key));
+    // Split the keys under `[backup]` in the same way. A list of `[[backup]]` needs consent as a whole.
     if let Some(Value::Table(backup)) = needs_consent.get("backup").cloned() {
         let (mut harmless_backup, mut backup_needing_consent): (Table, Table) =
             backup.into_iter().partition(|(key, _)| FILTER_KEYS.contains(&key.as_str()));
@@ -150,7 +153,8 @@ fn translate_choices(choices: &mut UserChoices, locations: &RecoveryLocations) {
     }
 }
 
-/// Returns the exclusions that every new setup has as well. A thief gains nothing from them.
+/// Returns a profile with only those of `profile`'s excluded kinds that every new setup has as well. A thief gains
+/// nothing from them.
 fn default_exclusions(profile: &Table) -> Table {
     let kinds = profile.get("backup").and_then(|backup| backup.get("exclude-kind")?.as_array());
     let Some(kinds) = kinds else { return Table::new() };
@@ -230,6 +234,7 @@ impl InheritedSettings {
     pub(super) fn of(lost: &BackedUpComputer, plan: &RecoveryPlan) -> Self {
         let locations = &plan.locations;
         let absent_folders = Vec::from_iter(plan.absent_folders().into_iter().map(|folder| folder.local_path));
+        // Back up the restored folders, and those whose disks are expected to return.
         let restored_paths = lost.main_backup().snapshot.paths.iter().filter(|path| !plan.is_on_surviving_disk(path));
         let folders = restored_paths.map(|path| locations.local_path(path)).chain(absent_folders.clone()).collect();
         let mut inherited = Self { folders, ..Self::default() };
@@ -261,9 +266,14 @@ impl InheritedSettings {
         inherited
     }
 
-    /// Defuses settings that a thief may have written: drops the user's decisions, makes retention keep at least the
-    /// default backups, and requires consent for the whole profile, unless it has only the default exclusions. For
-    /// example, even `exclude = ['*']` would let a thief empty this computer's backups.
+    /// Makes settings safe that a thief may have written:
+    ///
+    /// - The user's decisions are dropped.
+    /// - Retention keeps at least as many backups as by default.
+    /// - Only the default exclusions stay harmless. If the profile has anything else, all of it needs consent, because
+    ///   even `exclude = ['*']` would let a thief empty this computer's backups.
+    ///
+    /// `old_potluck_home` is the old computer's Potluck folder, whose exclusion counts as a default.
     fn distrust(&mut self, old_potluck_home: Option<PathBuf>) {
         self.is_untrusted = true;
         if let Some(choices) = self.choices.take() {
@@ -348,7 +358,8 @@ impl InheritedSettings {
     ) -> Result<Vec<PathBuf>, SystemError> {
         let nightly = NightlyBackup::of(vault)?;
         let needs_any_consent = !self.settings_needing_consent().is_empty();
-        // Folders that have never been backed up are left from a recovery with another target, and are dropped.
+        // Keep this computer's current folders too, if it has ever backed them up. Otherwise they are left over from a
+        // recovery with another target, and are dropped.
         let current_folders = nightly.changeable_folders()?.unwrap_or_default();
         if nightly.has_ever_succeeded() {
             let additional_folders =
@@ -363,9 +374,11 @@ impl InheritedSettings {
             return Ok(self.folders);
         }
 
+        // Save the agent's settings and the user's decisions.
         if let Some(mut settings) = self.settings {
             // No backup may start before the setup is complete, which then enables the agent.
             settings.enabled = false;
+            // The metrics path needs consent too, because the agent writes a file there.
             if !has_consent {
                 settings.metrics = PathBuf::new();
             }
@@ -374,6 +387,8 @@ impl InheritedSettings {
         if let Some(choices) = self.choices {
             UserChoices::change(vault, |saved| *saved = choices).map_err(step("the choices are not saved"))?;
         }
+
+        // Save the profile, with or without the keys that need consent.
         let text = self.profile.unwrap_or_default();
         // The setup can put this computer's folders only into a single `[backup]`, and not into a list of `[[backup]]`.
         let has_single_backup_section = self.needs_consent.get("backup").is_none_or(Value::is_table);

@@ -18,41 +18,44 @@ use super::{EarlyAnswers, SetupOptions, folders, reachability, space};
 use crate::system::error::SystemError;
 use crate::system::join::{JoinOptions, LocalSetup, Locking, NewDisks, PassphraseUse};
 
-/// Asks for everything that the options leave open, and returns the complete options for the join.
+/// Asks for everything that the options leave open, and returns the final choices.
 pub(super) fn complete_options<P: Prompter>(
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     answers: &mut EarlyAnswers,
 ) -> Result<JoinOptions, P::Error> {
     let mut disks: Vec<PathBuf> =
         options.disks.iter().map(|disk| folders::resolve_disk(disk)).collect::<Result<_, _>>()?;
-    let FolderChoice { name, folders, excluded } = choose_name_and_folders(wizard, options, join, answers)?;
+    let FolderChoice { name, folders, excluded } = choose_name_and_folders(wizard, options, local_setup, answers)?;
     answers.name = name;
     let excluded_paths = [&options.secret_files[..], &excluded].concat();
-    let folders = review_folders(wizard, options, join, folders, &excluded_paths)?;
+    let folders = review_folders(wizard, options, local_setup, folders, &excluded_paths)?;
 
     // A founder whose node would share a disk with the files may choose to back up only once a second node has joined.
     // The founder may also choose another disk, which is added to `disks`.
-    let awaits_second_node = space::resolve_shared_disk(wizard, join, &folders, &mut disks)?;
+    let awaits_second_node = space::resolve_shared_disk(wizard, local_setup, &folders, &mut disks)?;
     let new_disks = NewDisks { folders: &disks, moves_shards: options.moves_shards };
     let space = match options.space {
-        Some(flag_value) => check_space_flag(join, new_disks, flag_value)?,
-        None if join.may_have_node() => space::choose(wizard, join, new_disks, &folders, &excluded, answers)?,
+        Some(flag_value) => check_space_flag(local_setup, new_disks, flag_value)?,
+        None if local_setup.may_have_node() => {
+            space::choose(wizard, local_setup, new_disks, &folders, &excluded, answers)?
+        }
         None => ByteSize(0),
     };
-    space::confirm_change(wizard, join, space)?;
+    space::confirm_change(wizard, local_setup, space)?;
 
-    let shows_phrase = join.shows_sheet()? && (wizard.is_interactive || options.writes_sheet);
-    obtain_recovery_phrase(wizard, options, join, shows_phrase)?;
-    let locking = choose_locking(options, join, shows_phrase);
-    let passphrase = choose_passphrase(wizard, join, answers, &folders, locking)?;
+    // This run shows the phrase if the sheet is still to be delivered, and there is a user or a file to receive it.
+    let shows_phrase = local_setup.shows_sheet()? && (wizard.is_interactive || options.writes_sheet);
+    obtain_recovery_phrase(wizard, options, local_setup, shows_phrase)?;
+    let locking = choose_locking(options, local_setup, shows_phrase);
+    let passphrase = choose_passphrase(wizard, local_setup, answers, &folders, locking)?;
 
     let mut settings = options.settings.clone();
     // A member's name is stored as the zone of their nodes.
     settings.extend(answers.name.clone().map(|name| (Setting::Zone, name)));
-    settings.extend(reachability::ask_port_mapping(wizard, join, options)?);
-    settings.extend(reachability::ask_founder_about_dht(wizard, join, options)?);
+    settings.extend(reachability::ask_port_mapping(wizard, local_setup, options)?);
+    settings.extend(reachability::ask_founder_about_dht(wizard, local_setup, options)?);
     let SetupOptions { moves_shards, time, .. } = *options;
     Ok(JoinOptions {
         space,
@@ -69,20 +72,24 @@ pub(super) fn complete_options<P: Prompter>(
 }
 
 /// Validates the value of `--space`.
-fn check_space_flag(join: &LocalSetup<'_>, disks: NewDisks<'_>, offer: ByteSize) -> Result<ByteSize, SystemError> {
+fn check_space_flag(
+    local_setup: &LocalSetup<'_>,
+    disks: NewDisks<'_>,
+    offer: ByteSize,
+) -> Result<ByteSize, SystemError> {
     match offer {
-        ByteSize(0) if join.is_founding() => Err(SystemError::FounderGivesNothing),
-        ByteSize(1..) if !join.may_have_node() => Err(SystemError::SpaceNeedsInvite),
-        _ => space::accept_from_flag(join, disks, offer),
+        ByteSize(0) if local_setup.is_founding() => Err(SystemError::FounderGivesNothing),
+        ByteSize(1..) if !local_setup.may_have_node() => Err(SystemError::SpaceNeedsInvite),
+        _ => space::accept_from_flag(local_setup, disks, offer),
     }
 }
 
 /// Decides whether to lock the vault. Without a flag, that is done only if this run shows the recovery phrase.
-fn choose_locking(options: &SetupOptions, join: &LocalSetup<'_>, shows_phrase: bool) -> Locking {
+fn choose_locking(options: &SetupOptions, local_setup: &LocalSetup<'_>, shows_phrase: bool) -> Locking {
     match options.lock {
         Some(true) => Locking::Yes,
         // Locking a vault that was set up without this wizard could shut out other programs that use it.
-        None if shows_phrase && !join.has_vault_set_up_without_wizard() => Locking::IfPhraseSaved,
+        None if shows_phrase && !local_setup.has_vault_set_up_without_wizard() => Locking::IfPhraseSaved,
         _ => Locking::No,
     }
 }
@@ -90,12 +97,12 @@ fn choose_locking(options: &SetupOptions, join: &LocalSetup<'_>, shows_phrase: b
 /// Asks for the passphrase if the setup needs one, unless it was already given to open an existing vault.
 fn choose_passphrase<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     answers: &EarlyAnswers,
     backup_folders: &[PathBuf],
     locking: Locking,
 ) -> Result<crate::system::host::Passphrase, P::Error> {
-    let purpose = join.passphrase_use(backup_folders, locking)?;
+    let purpose = local_setup.passphrase_use(backup_folders, locking)?;
     if let Some(opened_vault) = &answers.opened_vault {
         return Ok(opened_vault.passphrase.clone());
     }
@@ -103,7 +110,7 @@ fn choose_passphrase<P: Prompter>(
         return Ok(None);
     }
     let may_choose_new = wizard.is_interactive && locking == Locking::No;
-    wizard.prompter.passphrase(purpose, &join.vault, may_choose_new)
+    wizard.prompter.passphrase(purpose, &local_setup.vault, may_choose_new)
 }
 
 /// Asks for the member's name unless an invite or a flag has it, and for the folders unless a flag or a recovered
@@ -111,36 +118,37 @@ fn choose_passphrase<P: Prompter>(
 fn choose_name_and_folders<P: Prompter>(
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     answers: &mut EarlyAnswers,
 ) -> Result<FolderChoice, P::Error> {
     // An invite's zone is the name of the invited member.
     let is_invite_anonymous = answers.cluster.as_ref().is_some_and(|cluster| cluster.zone.is_empty());
     let has_name_flag = options.settings.iter().any(|(setting, _)| *setting == Setting::Name);
-    let asks_name = (join.is_founding() || is_invite_anonymous) && !has_name_flag;
+    let asks_name = (local_setup.is_founding() || is_invite_anonymous) && !has_name_flag;
     let preset_folders = match &options.folders {
         Some(paths) => Some(paths.iter().map(|path| folders::resolve_folder(path)).collect::<Result<Vec<_>, _>>()?),
         None => answers.opened_vault.as_mut().and_then(|vault| vault.folders.take()),
     };
-    folders::choose(wizard, asks_name, preset_folders, join.current_folders()?)
+    folders::choose(wizard, asks_name, preset_folders, local_setup.current_folders()?)
 }
 
 /// Checks that the chosen `folders` can be saved, and offers to add the targets of their symlinks. Returns all folders.
 fn review_folders<P: Prompter>(
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     folders: Vec<PathBuf>,
     excluded_paths: &[PathBuf],
 ) -> Result<Vec<PathBuf>, P::Error> {
+    // Only `--no-folders` may end a hand-written backup. An empty answer to the question must not.
     if folders.is_empty() && options.folders.is_none() {
-        folders::refuse_to_end_custom_backup(&join.vault)?;
+        folders::refuse_to_end_custom_backup(&local_setup.vault)?;
     }
-    if folders::check_profile(&join.vault, &folders, excluded_paths)? == ProfileKind::HandEdited {
+    if folders::check_profile(&local_setup.vault, &folders, excluded_paths)? == ProfileKind::HandEdited {
         return Ok(folders);
     }
-    let folders = folders::with_link_targets(join.host(), wizard, folders)?;
-    folders::report_default_exclusions(join.host(), &join.vault, &folders)?;
+    let folders = folders::with_link_targets(local_setup.host(), wizard, folders)?;
+    folders::report_default_exclusions(local_setup.host(), &local_setup.vault, &folders)?;
     Ok(folders)
 }
 
@@ -149,18 +157,21 @@ fn review_folders<P: Prompter>(
 fn obtain_recovery_phrase<P: Prompter>(
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     shows_phrase: bool,
 ) -> Result<(), P::Error> {
     let is_needed_for_locking = options.lock == Some(true)
         && !shows_phrase
-        && !join.vault.is_locked_without_passphrase().map_err(SystemError::from)?;
-    let entered_phrase = join.host().recovery_phrase;
+        && !local_setup.vault.is_locked_without_passphrase().map_err(SystemError::from)?;
+    let entered_phrase = local_setup.host().recovery_phrase;
     if entered_phrase.get().is_some() {
         return Ok(());
     }
-    if is_needed_for_locking || options.has_phrase || (wizard.is_interactive && join.needs_phrase_for_new_node()?) {
-        let phrase = wizard.prompter.words(is_needed_for_locking)?;
+    if is_needed_for_locking
+        || options.has_phrase
+        || (wizard.is_interactive && local_setup.needs_phrase_for_new_node()?)
+    {
+        let phrase = wizard.prompter.ask_phrase_of_local_vault(is_needed_for_locking)?;
         entered_phrase.get_or_init(|| phrase);
     }
     Ok(())

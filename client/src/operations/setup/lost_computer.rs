@@ -1,8 +1,10 @@
 //! The setup modes that open an existing vault with its recovery phrase, above all the recovery of a lost computer.
 //!
-//! A recovery identifies the lost computer, revokes its devices (its keys), and saves a plan. The agent then restores
-//! the files. In a *replacement*, the old computer still works: it is asked for one last backup, and keeps its key
-//! until then.
+//! - `recover` identifies the lost computer, revokes its devices (its keys), and saves a plan. The agent then restores
+//!   the files. `plan_recovery` lists the steps.
+//! - `replace_working_computer` does the same for a computer that still works. In such a *replacement*, the old
+//!   computer is asked for one last backup, and keeps its key until then.
+//! - `add_this_computer` only opens the vault here, and `renew_key` gives this computer a new key.
 //!
 //! A *twin* is another computer with the same device key, such as one whose disk was cloned. A *copy* is a replica of
 //! the vault in a local folder. To *lock* this computer is to remove the recovery phrase from it; to *lock out* a thief
@@ -30,7 +32,7 @@ use potluck_proto::member::LossKind;
 use potluck_sys::durable;
 
 pub(crate) use self::identification::{ambiguous_computer_error, find_computer};
-use self::identification::{before_theft, identify_lost_computer, list_computers};
+use self::identification::{computer_before_theft, identify_lost_computer, list_computers};
 use super::prompter::{Prompter, Wizard};
 use super::recovery_plan::{ApprovedRecovery, RecoveryPlanner};
 use super::revocation::{
@@ -92,7 +94,7 @@ pub(super) async fn renew_key<P: Prompter>(
         _ => None,
     };
     let is_for_locking = false;
-    let phrase = wizard.prompter.words(is_for_locking)?;
+    let phrase = wizard.prompter.ask_phrase_of_local_vault(is_for_locking)?;
     let renewal = Box::pin(async {
         // A mistyped passphrase must not become the new key's passphrase.
         if passphrase.as_ref().map_or(Ok(false), |typed| vault.is_wrong_passphrase(typed))? {
@@ -156,9 +158,10 @@ pub(super) fn recovery_marker(vault: &VaultFolder) -> PathBuf {
 
 /// Runs the part of `recover` that needs the open vault, and stores the results in `opened_vault`.
 ///
-/// It uploads the backups that only copies have, identifies the lost computer, and locks the thief out if that was
-/// stolen. It then has the user approve the plan, and saves it. Unless there was a theft, it finally reports the lost
-/// computer's node and revokes its devices.
+/// 1. Upload the backups that only copies have.
+/// 2. Identify the lost computer. If it was stolen, lock the thief out at once.
+/// 3. Have the user approve the plan, and save it in place of any earlier one.
+/// 4. If there was no theft, report the lost computer's node and revoke its devices.
 async fn plan_recovery<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
@@ -171,19 +174,19 @@ async fn plan_recovery<P: Prompter>(
     record_recovery_begun(vault, &options.recovery)?;
     let cluster_lacks_backups = upload_from_copies(host, session, &mut state).await?;
     let computers = find_candidates(host, session, &state, &options.recovery).await?;
-    // `loss_report` is `options.recovery`, completed with the user's answers.
-    let (mut lost, loss_report) = identify_lost_computer(wizard, &computers, &options.recovery, vault)?;
-    let mut is_trusted = true;
-    if loss_report.is_stolen {
-        (state, is_trusted) =
-            lock_thief_out(host, session, &computers, &mut lost, loss_report.since_ms, opened_vault).await?;
+    // `answers` is `options.recovery`, completed with what the user has answered.
+    let (mut lost, answers) = identify_lost_computer(wizard, &computers, &options.recovery, vault)?;
+    let mut are_backups_trusted = true;
+    if answers.is_stolen {
+        (state, are_backups_trusted) =
+            lock_thief_out(host, session, &computers, &mut lost, answers.since_ms, opened_vault).await?;
     }
     let lost = lost.as_ref();
 
     let mut approval = None;
     if let Some(lost) = lost {
         let planner =
-            RecoveryPlanner { session, state: &state, lost, options: &loss_report, is_untrusted: !is_trusted };
+            RecoveryPlanner { session, state: &state, lost, options: &answers, is_untrusted: !are_backups_trusted };
         approval = Some(Box::pin(planner.get_approval(wizard)).await?);
     }
     if !matches!(approval, Some(ApprovedRecovery::Unchanged)) {
@@ -192,22 +195,22 @@ async fn plan_recovery<P: Prompter>(
     abandon_earlier_replacement(session, &computers, lost).await?;
     match (lost, approval) {
         (Some(lost), Some(approval)) => {
-            opened_vault.folders = save_approval(host, session, lost, &loss_report, approval).await?
+            opened_vault.folders = save_approval(host, session, lost, &answers, approval).await?
         }
         _ => Recovery::cancel(vault).map_err(SystemError::from)?,
     }
 
-    if loss_report.is_stolen {
+    if answers.is_stolen {
         record_successor_of_stolen(host, session, lost).await;
         return Ok(());
     }
     // Without a theft, the lost computer's node is reported and its devices are revoked only now, after the approval.
-    let computer_with_lost_node = if loss_report.still_works { None } else { lost };
-    opened_vault.has_reported_node_lost = give_up_node(host, session, computer_with_lost_node).await;
+    let computer_with_lost_node = if answers.still_works { None } else { lost };
+    opened_vault.has_reported_node_lost = retire_and_report_node(host, session, computer_with_lost_node).await;
     let computer_to_revoke = match lost {
         // A replaced computer still needs its key for one last backup.
         Some(_) if awaits_last_backup(vault) => None,
-        // Nodes would reject a copy's backups if they came from a revoked device.
+        // A copy has backups that the cluster still lacks. Nodes would reject them once their device is revoked.
         Some(lost) if cluster_lacks_backups => {
             // The error in this event tells the user that nothing was revoked.
             host.listener
@@ -216,6 +219,7 @@ async fn plan_recovery<P: Prompter>(
         }
         lost => lost,
     };
+    // By default, lock this computer if any computer of the vault was ever locked.
     let should_lock = options.lock.unwrap_or(session.access().lock_status().was_locked);
     Ok(revoke_lost_computer(host, session, computer_to_revoke, should_lock, &opened_vault.passphrase).await?)
 }
@@ -242,7 +246,8 @@ async fn find_candidates(
     }
     let computers = list_computers(host, session, state).await?;
     if computers.is_empty() && !options.is_stolen && options.computer.is_none() {
-        // The only backup may be on nodes that are offline.
+        // The only backup may be on nodes that are offline, so fail unless the nodes confirm that this state is the
+        // newest.
         session.history().confirmed_state().await.map_err(step("no backup is found yet"))?;
     }
     Ok(computers)
@@ -266,10 +271,11 @@ async fn abandon_earlier_replacement(
     computers: &[BackedUpComputer],
     lost: Option<&BackedUpComputer>,
 ) -> Result<(), SystemError> {
-    if let Some(replacement) = Recovery::unfinished(session.folder()).filter(Recovery::awaits_last_backup)
-        && !lost.is_some_and(|lost| replacement.plan.is_for(lost))
-        && let Some(replaced) = computers.iter().find(|computer| replacement.plan.is_for(computer))
-    {
+    let Some(replacement) = Recovery::unfinished(session.folder()).filter(Recovery::awaits_last_backup) else {
+        return Ok(());
+    };
+    let is_same_computer = lost.is_some_and(|lost| replacement.plan.is_for(lost));
+    if !is_same_computer && let Some(replaced) = computers.iter().find(|computer| replacement.plan.is_for(computer)) {
         Box::pin(withdraw_successor(session, &replaced.devices))
             .await
             .map_err(step("the replacement is not called off"))?;
@@ -286,6 +292,7 @@ async fn save_approval(
     approval: ApprovedRecovery,
 ) -> Result<Option<Vec<PathBuf>>, SystemError> {
     let vault = session.folder();
+    // An `Unchanged` recovery has nothing to save.
     let ApprovedRecovery::Plan { mut recovery, inherited, allows_commands } = approval else {
         return NightlyBackup::of(vault)?.folders();
     };
@@ -318,7 +325,7 @@ async fn record_successor_of_stolen(host: HostContext<'_>, session: &Session, st
 
 /// Reports the `lost` computer's node to the cluster, and returns whether there was one. A cluster of two first has to
 /// remove that node from its ring, as it could not accept writes otherwise.
-async fn give_up_node(host: HostContext<'_>, session: &Session, lost: Option<&BackedUpComputer>) -> bool {
+async fn retire_and_report_node(host: HostContext<'_>, session: &Session, lost: Option<&BackedUpComputer>) -> bool {
     retire_node_in_cluster_of_two(host, session, lost).await;
     succession::report_lost_node(host, session, lost, LossKind::Lost).await
 }
@@ -345,14 +352,15 @@ async fn lock_thief_out(
         opened_vault.lockout_report =
             Some(revoke_stolen_devices(host, session, computers, stolen.as_ref(), since_ms).await?);
         let state = session.state().await?;
-        let mut is_trusted = true;
+        let mut are_backups_trusted = true;
         if let Some(stolen) = stolen.as_mut() {
-            (*stolen, is_trusted) = before_theft(host, session, &state, stolen, since_ms).await?;
+            (*stolen, are_backups_trusted) = computer_before_theft(host, session, &state, stolen, since_ms).await?;
         }
-        Ok((state, is_trusted))
+        Ok((state, are_backups_trusted))
     });
     let lock_out = lock_out.await;
-    // Report the node even after a failure: without it, the remaining nodes may form a quorum for the next attempt.
+    // Report the node even if the lockout has failed. Once that node no longer counts, the remaining ones may form a
+    // quorum for the next attempt.
     opened_vault.has_reported_node_lost =
         succession::report_lost_node(host, session, stolen.as_ref(), LossKind::Stolen).await;
     lock_out

@@ -68,17 +68,18 @@ pub(crate) trait Prompter {
     fn ask_shared_disk(&self, rejection: Option<&SystemError>) -> Result<SharedDiskAnswer, Self::Error>;
 
     /// Fails if `vault` is new and its recovery sheet could not be delivered to the user.
-    fn prepare(&self, vault: &VaultFolder) -> Result<(), Self::Error>;
+    fn check_can_deliver_sheet(&self, vault: &VaultFolder) -> Result<(), Self::Error>;
 
     /// Obtains the recovery phrase of a local vault, either `for_locking` it or for giving it a new node or key.
-    fn words(&self, for_locking: bool) -> Result<VaultSecret, Self::Error>;
+    fn ask_phrase_of_local_vault(&self, for_locking: bool) -> Result<VaultSecret, Self::Error>;
 
     /// Obtains the vault's passphrase. The user is asked to choose a new one only if `may_ask` is set.
-    fn passphrase(&self, need: PassphraseUse, vault: &VaultFolder, may_ask: bool) -> Result<Passphrase, Self::Error>;
+    fn passphrase(&self, purpose: PassphraseUse, vault: &VaultFolder, may_ask: bool)
+    -> Result<Passphrase, Self::Error>;
 
     /// Delivers the recovery sheet to the user. Returns whether the phrase is now safe outside this computer. `is_new`
     /// is false if an earlier run created the vault, so that the user may already have the sheet.
-    fn hand_over(&self, sheet: &RecoverySheet, is_new: bool) -> Result<bool, Self::Error>;
+    fn deliver_sheet(&self, sheet: &RecoverySheet, is_new: bool) -> Result<bool, Self::Error>;
 
     /// Delivers the cluster key to the user. Returns its words if they are now safe outside this computer.
     fn deliver_cluster_key(&self, node: &LocalNode<'_>) -> Result<Option<Zeroizing<String>>, Self::Error>;
@@ -244,6 +245,7 @@ pub(crate) struct BackupSummary {
 /// The plan of a recovery, as the user sees it.
 #[derive(Serialize)]
 pub(crate) struct RecoveryPreview {
+    /// The lost computer's name, and the time of the backup to restore.
     pub(crate) name: String,
     pub(crate) time_ms: u64,
     /// Whether the lost computer is already revoked. If not, it is revoked when the recovery begins.

@@ -2,7 +2,7 @@
 //!
 //! A node behind a home router needs an *external address* before remote friends can join. The wizard offers port
 //! mapping (the node asks the router to forward a port), publishing on BitTorrent's public DHT, and an address that the
-//! user types. The *bootstrap addresses* are those that an invite contains. The parameter `join` holds what was found
+//! user types. The *bootstrap addresses* are those that an invite contains. A `LocalSetup` holds what was found
 //! on this computer before the setup, and has the methods that change the node's settings.
 
 use std::net::{IpAddr, SocketAddr};
@@ -53,10 +53,10 @@ fn is_widely_reachable(address: &Address) -> bool {
 /// Asks a founder behind a router whether to enable port mapping. Returns the node's setting if the answer is yes.
 pub(super) fn ask_port_mapping<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     options: &SetupOptions,
 ) -> Result<Option<(Setting, String)>, P::Error> {
-    let should_ask = join.is_founding()
+    let should_ask = local_setup.is_founding()
         && !has_setting(options, &[Setting::Advertise, Setting::PortMapping, Setting::Listen])
         && is_behind_router();
     let agrees = should_ask && wizard.is_interactive && wizard.confirm(YesNoQuestion::MapPort)?;
@@ -87,15 +87,15 @@ fn agrees_to_dht<P: Prompter>(wizard: &Wizard<'_, P>, options: &SetupOptions) ->
 /// Offers the DHT to a node that has just joined a cluster whose founder uses it. Returns the node's updated state.
 pub(super) fn offer_dht_to_joiner<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     node_info: NodeInfo,
     options: &SetupOptions,
 ) -> Result<NodeInfo, P::Error> {
     let cluster_uses_dht = !node_info.is_founding_node()
         && node_info.member_table().is_some_and(|table| table.routes().has_founder_chosen_dht());
-    let is_new_node = join.existing_node().is_none();
+    let is_new_node = local_setup.existing_node().is_none();
     if cluster_uses_dht && is_new_node && agrees_to_dht(wizard, options)? {
-        Ok(join.change_setting(Setting::Dht, "on")?)
+        Ok(local_setup.change_setting(Setting::Dht, "on")?)
     } else {
         Ok(node_info)
     }
@@ -104,10 +104,10 @@ pub(super) fn offer_dht_to_joiner<P: Prompter>(
 /// Asks a founder whether to publish the address on the DHT. Returns the node's setting if the answer is yes.
 pub(super) fn ask_founder_about_dht<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     options: &SetupOptions,
 ) -> Result<Option<(Setting, String)>, P::Error> {
-    let agrees = join.is_founding() && agrees_to_dht(wizard, options)?;
+    let agrees = local_setup.is_founding() && agrees_to_dht(wizard, options)?;
     Ok(agrees.then(|| (Setting::Dht, "on".into())))
 }
 
@@ -115,7 +115,7 @@ pub(super) fn ask_founder_about_dht<P: Prompter>(
 pub(super) fn ask_external_address<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     node_info: NodeInfo,
     options: &SetupOptions,
 ) -> Result<NodeInfo, P::Error> {
@@ -130,7 +130,9 @@ pub(super) fn ask_external_address<P: Prompter>(
         host.listener.report(SetupEvent::ExternalAddress(&address));
         return Ok(node_info);
     }
-    if !wizard.is_interactive || has_setting(options, &[Setting::Advertise]) || node_info.listen.ip().is_loopback() {
+    let should_ask =
+        wizard.is_interactive && !has_setting(options, &[Setting::Advertise]) && !node_info.listen.ip().is_loopback();
+    if !should_ask {
         return Ok(node_info);
     }
     let port = node_info.listen.port();
@@ -138,7 +140,7 @@ pub(super) fn ask_external_address<P: Prompter>(
     let has_refused = node_info.maps_port;
     let question = TextQuestion::ExternalAddress { forward: &port_forwarding_advice(port), has_refused };
     match wizard.ask_text(question, |typed| parse_external_address(&typed, port))? {
-        Some(address) => Ok(join.advertise(&address)?),
+        Some(address) => Ok(local_setup.advertise(&address)?),
         None => Ok(node_info),
     }
 }

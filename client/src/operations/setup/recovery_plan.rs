@@ -1,6 +1,7 @@
 //! The setup step that plans a recovery and shows the plan to the user.
 //!
-//! The user can pick another backup or another target folder, and then sees a new plan. Nothing is saved here.
+//! The entry point is `RecoveryPlanner::get_approval`. The user can pick another backup or another target folder, and
+//! then sees a new plan. Nothing is saved here.
 //!
 //! A recovery's *plan* says which backup of the lost computer goes to which folders here. A `Recovery` is a plan
 //! together with its progress. Files that cannot go to their own paths are put *aside*, into a separate folder. A
@@ -66,7 +67,7 @@ enum PlanDecision {
 }
 
 /// Returns `computer` as it was at the `backup` with this id prefix, or at its last backup.
-pub(crate) async fn as_of(
+pub(crate) async fn computer_at_backup(
     session: &Session,
     state: &State,
     computer: &BackedUpComputer,
@@ -125,8 +126,10 @@ impl PreviousRecoveries {
         Self { unfinished, of_same_computer }
     }
 
-    /// Returns the recovery to build on: the last one if it is unfinished, or if the user has chosen a backup. That
-    /// backup then replaces the files that the last recovery has restored.
+    /// Returns the last recovery of the same computer, if the next plan builds on it. That is so in two cases:
+    ///
+    /// - That recovery is unfinished.
+    /// - The user has chosen a backup, whose files then replace those that the last recovery has restored.
     fn to_continue(&self, chosen_backup: Option<&str>) -> Option<Recovery> {
         if self.unfinished.is_some() || chosen_backup.is_some() { self.of_same_computer.clone() } else { None }
     }
@@ -169,7 +172,7 @@ impl RecoveryPlanner<'_> {
                 .to_continue(chosen_backup.as_deref())
                 .filter(|recovery| recovery.plan.locations.home == target);
             let abandon_note = if earlier_in_target.is_none() { previous.abandon_note() } else { None };
-            let computer = as_of(self.session, self.state, self.lost, chosen_backup.as_deref()).await?;
+            let computer = computer_at_backup(self.session, self.state, self.lost, chosen_backup.as_deref()).await?;
 
             let reuses_earlier_plan =
                 chosen_backup.is_none() && earlier_in_target.as_ref().is_some_and(|earlier| self.can_reuse(earlier));
@@ -221,7 +224,8 @@ impl RecoveryPlanner<'_> {
     fn can_reuse(&self, earlier: &Recovery) -> bool {
         let has_new_theft_report =
             self.options.is_stolen && (!earlier.plan.is_stolen || self.options.since_ms.is_some());
-        // Surviving disks are saved with the nightly profile. If that was never written, plan and ask again.
+        // The user's answers on which separate disks have survived are saved with the nightly profile. If that was
+        // never written, plan and ask again.
         let has_unsaved_disks = earlier.plan.has_surviving_disks() && !self.session.folder().nightly_profile().exists();
         !has_new_theft_report && !has_unsaved_disks
     }
@@ -243,8 +247,8 @@ impl RecoveryPlanner<'_> {
         target: &Path,
         is_interactive: bool,
     ) -> Result<recovery::RecoveryPlan, SystemError> {
-        // Choosing another backup does not make a stolen computer trustworthy again. If the theft is reported anew,
-        // `self.is_untrusted` already has the current answer.
+        // A theft that only the earlier plan knows of still counts, so that choosing another backup does not make a
+        // stolen computer trusted. If this run reports the theft too, `self.is_untrusted` alone decides.
         let was_stolen_in_earlier_plan =
             earlier.is_some_and(|earlier| earlier.plan.is_stolen) && !self.options.is_stolen;
         let is_untrusted = self.is_untrusted || was_stolen_in_earlier_plan;

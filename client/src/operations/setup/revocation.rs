@@ -31,8 +31,11 @@ const CANNOT_SAVE_PENDING: &str = "the note to shut the lost computer out cannot
 /// Revokes a computer that was lost but not stolen, and then locks this one if `should_lock` is set. If `lost` is
 /// `None`, only a revocation that an earlier run has left is carried out.
 ///
-/// A failed revocation stays recorded. If the agent can retry it, locking is left to the agent too, because the retry
-/// needs the recovery phrase. Otherwise the user is warned.
+/// | revocation | the agent can use the phrase | this computer is locked | the `PendingRevocation` |
+/// |---|---|---|---|
+/// | succeeds | either | now | is cleared, unless locking has failed and the agent can retry it |
+/// | fails | yes | by the agent, whose retry needs the phrase | stays |
+/// | fails | no | now | stays, and the user is warned |
 pub(super) async fn revoke_lost_computer(
     host: HostContext<'_>,
     session: &Session,
@@ -113,8 +116,10 @@ pub(super) async fn retire_node_in_cluster_of_two(
     }
 }
 
-/// Locks this computer. After a theft, this must happen before the keys are rotated, so a failure is an error unless
-/// the thief can be revoked anyway. Without a theft, a failure only causes a warning.
+/// Locks this computer. Without a theft, a failure only causes a warning.
+///
+/// After a theft, locking must come before the keys are rotated, so a failure is an error. The exception is a missing
+/// quorum with which the thief can still be revoked.
 pub(super) async fn remove_recovery_phrase(
     host: HostContext<'_>,
     session: &Session,

@@ -1,7 +1,9 @@
 //! The setup step that chooses how much disk space the member offers.
 //!
-//! It suggests several *offers*, each an amount of bytes. An `OfferEstimate` predicts an offer's effect: how much the
-//! member could then store, and how many node failures the cluster would tolerate. The parameter `join` describes this
+//! `choose` asks for the amount. `resolve_shared_disk` runs before it, and `confirm_change` after it.
+//!
+//! The step suggests several *offers*, each an amount of bytes. An `OfferEstimate` predicts an offer's effect: how much
+//! the member could then store, and how many node failures the cluster would tolerate. A `LocalSetup` describes this
 //! computer as it was before the setup, such as whether it has a node.
 
 use std::collections::BTreeSet;
@@ -37,7 +39,8 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The throughput of a backup on uplinks of 10 and 40 Mbit/s, in bytes per second. A tenth is protocol overhead.
 const TYPICAL_UPLINKS: [u64; 2] = [1_125_000, 4_500_000];
 
-/// Returns `count` quarters of `free` bytes, rounded down to gigabytes, or to megabytes on a small disk.
+/// Returns `count` quarters of `free` bytes, rounded down to gigabytes, or to megabytes on a small disk. For example,
+/// three quarters of 250 GB give 187 GB.
 fn quarters_of(count: u64, free: u64) -> u64 {
     let unit = if free >= 4 * GB { GB } else { GB / 1000 };
     (free / 4 * count / unit).max(1) * unit
@@ -105,16 +108,16 @@ fn suggested_offers(
 }
 
 /// Returns the capacity of the current or the former node, or else a quarter of the `free` space.
-fn base_offer(join: &LocalSetup<'_>, free: u64) -> u64 {
-    let inherited_offer = join.former_capacity.and_then(|bytes| successor_offer(bytes, free)).map(|size| size.0);
-    join.current_capacity().or(inherited_offer).unwrap_or(quarters_of(1, free).max(MIN_OFFER.min(free)))
+fn base_offer(local_setup: &LocalSetup<'_>, free: u64) -> u64 {
+    let inherited_offer = local_setup.former_capacity.and_then(|bytes| successor_offer(bytes, free)).map(|size| size.0);
+    local_setup.current_capacity().or(inherited_offer).unwrap_or(quarters_of(1, free).max(MIN_OFFER.min(free)))
 }
 
 /// Returns the sentence that states the assumptions behind the suggested offers, or an empty string.
-fn estimate_premise(join: &LocalSetup<'_>, cluster: Option<&ClusterPreview>) -> &'static str {
+fn estimate_premise(local_setup: &LocalSetup<'_>, cluster: Option<&ClusterPreview>) -> &'static str {
     match cluster {
         Some(cluster) if cluster.table.members().count() == 1 => "These figures change as more friends join.",
-        None if join.is_founding() => {
+        None if local_setup.is_founding() => {
             "These figures assume two friends who give as much as you. They change as friends join."
         }
         _ => "",
@@ -134,22 +137,22 @@ fn parse_offer(typed: &str, default: u64) -> Result<ByteSize, SystemError> {
 /// member will back up. A newcomer gets a larger default if that lets the cluster tolerate two failures.
 pub(super) fn choose<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     disks: NewDisks<'_>,
     folders: &[PathBuf],
     excluded: &[PathBuf],
     answers: &EarlyAnswers,
 ) -> Result<ByteSize, P::Error> {
     // The default is based on the free space. The largest offer also counts what the node already stores.
-    let free_bytes = join.free_space(disks)?;
-    let mut default = base_offer(join, free_bytes);
-    let max_offer = space::largest_offer(join, disks)?;
+    let free_bytes = local_setup.free_space(disks)?;
+    let mut default = base_offer(local_setup, free_bytes);
+    let max_offer = space::largest_offer(local_setup, disks)?;
     if !wizard.is_interactive {
         return Ok(ByteSize(default));
     }
 
     // Measure only in a first setup. A later run just changes the amount, and recovered files are already stored.
-    let has_node = join.existing_node().is_some();
+    let has_node = local_setup.existing_node().is_some();
     let is_first_setup = !has_node && answers.opened_vault.is_none();
     let size =
         if is_first_setup { measure_folders(folders, excluded) } else { FolderSize { bytes: 0, is_complete: true } };
@@ -162,7 +165,7 @@ pub(super) fn choose<P: Prompter>(
             default = offer_for_two_failures(estimate, default, free_bytes);
             suggested_offers(estimate, default, max_offer, size.bytes)
         }
-        None if join.is_founding() => {
+        None if local_setup.is_founding() => {
             let mut suggestions = suggested_offers(OfferEstimate::of_founder, default, max_offer, size.bytes);
             // A founder must offer space.
             suggestions.retain(|offer| offer.offered_bytes > 0);
@@ -176,24 +179,24 @@ pub(super) fn choose<P: Prompter>(
         seconds: TYPICAL_UPLINKS.map(|speed| size.bytes / speed),
         free: max_offer,
         default,
-        may_give_nothing: !has_node && !join.is_founding(),
+        may_give_nothing: !has_node && !local_setup.is_founding(),
         prospects: suggestions,
-        premise: estimate_premise(join, cluster),
+        premise: estimate_premise(local_setup, cluster),
     };
-    let validate = |typed: Zeroizing<String>| space::check_offer(join, parse_offer(&typed, default)?, max_offer);
+    let validate = |typed: Zeroizing<String>| space::check_offer(local_setup, parse_offer(&typed, default)?, max_offer);
     wizard.ask_text(TextQuestion::Space(&offers), validate)
 }
 
 /// Accepts an amount from the command line. It may exceed the free space, which can grow later.
 pub(super) fn accept_from_flag(
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     disks: NewDisks<'_>,
     space: ByteSize,
 ) -> Result<ByteSize, SystemError> {
-    space::check_minimum(join, space)?;
+    space::check_minimum(local_setup, space)?;
     // An unreadable disk is reported when the node starts.
-    if let Some(max_offer) = space::largest_offer(join, disks).ok().filter(|max_offer| space.0 > *max_offer) {
-        join.host().listener.report(SetupEvent::OfferExceedsDisks(max_offer));
+    if let Some(max_offer) = space::largest_offer(local_setup, disks).ok().filter(|max_offer| space.0 > *max_offer) {
+        local_setup.host().listener.report(SetupEvent::OfferExceedsDisks(max_offer));
     }
     Ok(space)
 }
@@ -216,7 +219,7 @@ enum SharedDiskDecision {
 /// `disks`. Returns whether backups should wait until a second node has joined.
 pub(super) fn resolve_shared_disk<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     backed_up_folders: &[PathBuf],
     disks: &mut Vec<PathBuf>,
 ) -> Result<bool, P::Error> {
@@ -225,13 +228,14 @@ pub(super) fn resolve_shared_disk<P: Prompter>(
         let resolved_folders = Vec::from_iter(backed_up_folders.iter().map(|folder| resolve(folder)));
         MountedDisks::now().shares_drive(&resolve(path), &resolved_folders)
     };
-    let has_disks = !disks.is_empty() || join.existing_node().is_some_and(|node_info| !node_info.disks.is_empty());
+    let has_additional_disks =
+        !disks.is_empty() || local_setup.existing_node().is_some_and(|node_info| !node_info.disks.is_empty());
     // The answer is saved with the vault, so a run that failed before creating the vault asks again.
-    if !wizard.is_interactive
-        || !join.is_founding_unfinished()
-        || has_disks
-        || !shares_disk_with_files(join.node.data())
-    {
+    let should_ask = wizard.is_interactive
+        && local_setup.is_founding_unfinished()
+        && !has_additional_disks
+        && shares_disk_with_files(local_setup.node.data());
+    if !should_ask {
         return Ok(false);
     }
     let decision = wizard.ask(P::ask_shared_disk, |answer| match answer {
@@ -252,18 +256,18 @@ pub(super) fn resolve_shared_disk<P: Prompter>(
 /// Shows how a new capacity would affect the cluster, and asks for confirmation if it would harm a member.
 pub(super) fn confirm_change<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    join: &LocalSetup<'_>,
+    local_setup: &LocalSetup<'_>,
     space: ByteSize,
 ) -> Result<(), P::Error> {
-    if space.0 == 0 || join.current_capacity() == Some(space.0) {
+    if space.0 == 0 || local_setup.current_capacity() == Some(space.0) {
         return Ok(());
     }
-    let change = SpaceChange { join, space };
+    let change = SpaceChange { local_setup, space };
     let Some(consequences) = change.preview() else { return Ok(()) };
     let excess = change.excess_warning().map(|warning| format!("\n  {warning}")).unwrap_or_default();
     let text = format!("If this machine gives {space}:\n{consequences}{excess}");
     if !wizard.is_interactive || !consequences.is_harmful() {
-        join.host().listener.report(SetupEvent::Preview(text));
+        local_setup.host().listener.report(SetupEvent::Preview(text));
     } else if !wizard.confirm(YesNoQuestion::AcceptHarm { consequences: &text })? {
         return Err(SystemError::Refused(Message::plain("this machine gives as much as before")).into());
     }

@@ -2,10 +2,11 @@
 //!
 //! The successor is admitted by an invite that another node issues automatically, or else by the *cluster key*, the
 //! founder's 24 words that administer the cluster. To *prepare a join* is to obtain such an admission and inspect the
-//! computer. The resulting `LocalSetup` has not changed anything yet.
+//! computer. The result is a `LocalSetup`, with which the node can then be created.
 //!
-//! The entry points are `create_successor`, during a recovery, and `prepare_join_after_recovery`, in a later run. Both
-//! open the vault and call `prepare_join`, which chooses between the invite and the cluster key.
+//! A recovery calls `report_lost_node` and then `create_successor`. If it has created no node, a later run of the setup
+//! can call `prepare_join_after_recovery`. Both ways open the vault and call `prepare_join`, which chooses between the
+//! invite and the cluster key.
 
 use potluck_engine::message::Message;
 use potluck_engine::recovery::BackedUpComputer;
@@ -30,7 +31,7 @@ pub(super) async fn report_lost_node(
     host: HostContext<'_>,
     session: &Session,
     lost: Option<&BackedUpComputer>,
-    fate: LossKind,
+    loss_kind: LossKind,
 ) -> bool {
     let Some(lost) = lost else { return false };
     // Backups from before 0.5.0 do not record whether the computer had a node.
@@ -42,19 +43,20 @@ pub(super) async fn report_lost_node(
     let label = |node| labels.get(&node).cloned().unwrap_or_default();
     // A twin (a clone with the same key) may have copied `has_node` from the computer that runs the node.
     let certainly_has_node = recorded_has_node == Some(true) && !lost.has_twin;
-    let node =
-        match session.own_node().node_of_computer(lost.host(), lost.last_backup().snapshot.time_ms, certainly_has_node)
-        {
-            NodeOfComputer::Known(node) => node,
-            NodeOfComputer::Ambiguous(nodes) => {
-                if !nodes.is_empty() {
-                    host.listener
-                        .report(SetupEvent::LostNodeAmbiguous { labels: nodes.into_iter().map(label).collect(), fate });
-                }
-                return false;
+    let last_backup_ms = lost.last_backup().snapshot.time_ms;
+    let node = match session.own_node().node_of_computer(lost.host(), last_backup_ms, certainly_has_node) {
+        NodeOfComputer::Known(node) => node,
+        NodeOfComputer::Ambiguous(nodes) => {
+            if !nodes.is_empty() {
+                host.listener.report(SetupEvent::LostNodeAmbiguous {
+                    labels: nodes.into_iter().map(label).collect(),
+                    fate: loss_kind,
+                });
             }
-        };
-    let report = Box::pin(session.own_node().report_node(node, fate));
+            return false;
+        }
+    };
+    let report = Box::pin(session.own_node().report_node(node, loss_kind));
     let failure = match waiting(host.observer, "the club to hear of the lost machine", report).await {
         // There is nothing to report: the node has left the cluster already, or it still answers.
         Ok(false) => return false,
@@ -62,7 +64,7 @@ pub(super) async fn report_lost_node(
         Err(error) => Some(error),
     };
     let is_reported = failure.is_none();
-    host.listener.report(SetupEvent::NodeReported { label: label(node), fate, failure });
+    host.listener.report(SetupEvent::NodeReported { label: label(node), fate: loss_kind, failure });
     is_reported
 }
 
@@ -76,8 +78,11 @@ pub(crate) fn parse_cluster_key(words: &str, cluster: ClusterId) -> Result<Key, 
     Ok(key)
 }
 
-/// A prepared join, or the reason why this computer is not admitted. Unlike an error of the prompter, such a reason
-/// need not end the setup. `SpaceNeedsInvite` means that the member needs an ordinary invite from a friend.
+/// A prepared join, or the reason why this computer is not admitted. `SpaceNeedsInvite` means that the member needs an
+/// ordinary invite from a friend.
+///
+/// In a `Result<PreparedSetup, P::Error>`, the outer error comes from the prompter and ends the setup. The inner one
+/// only says that there is no node, and the setup may go on.
 type PreparedSetup<'a> = Result<LocalSetup<'a>, SystemError>;
 
 /// Creates a node on this computer that replaces the member's former one.
@@ -93,14 +98,14 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
         let (lost_node, capacity) = session.own_node().replaceable_node().ok_or(SystemError::SpaceNeedsInvite)?;
         let request = Box::pin(session.own_node().invite_replacement());
         let token = waiting(self.host.observer, "a machine that can invite", request).await?;
-        let mut join = survey(self.host, self.options, Admission::Invited(token))?;
+        let mut local_setup = survey(self.host, self.options, Admission::Invited(token))?;
         let table = session.cluster().members().view().table;
-        // The cluster assigns each vault to one node, whose offered space earns the vault its share of the storage. If
-        // that is not the lost node, the vault must stay assigned to it, and not move to the new node.
-        join.is_additional_node =
+        // The cluster assigns each vault to one node, whose offered space earns the vault its share of the storage. The
+        // new node takes that assignment over only from the lost node. Otherwise it counts as an additional node.
+        local_setup.is_additional_node =
             table.admin_records().owner(&session.vault_id()).is_some_and(|owner| owner.node != Some(lost_node));
-        join.former_capacity = Some(capacity);
-        Ok(join)
+        local_setup.former_capacity = Some(capacity);
+        Ok(local_setup)
     }
 
     /// Prepares a join that is admitted by the cluster key's `words`. Fails unless the member has had a node.
@@ -110,9 +115,9 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
         let former_node =
             table.losses().likely_predecessor(&session.vault_id()).ok_or(SystemError::SpaceNeedsInvite)?;
         let readmission = Readmission::new(&key, session.vault_id(), &table);
-        let mut join = survey(self.host, self.options, Admission::ByClusterKey(readmission))?;
-        join.former_capacity = Some(former_node.weight());
-        Ok(join)
+        let mut local_setup = survey(self.host, self.options, Admission::ByClusterKey(readmission))?;
+        local_setup.former_capacity = Some(former_node.weight());
+        Ok(local_setup)
     }
 
     /// Prepares a join by the cluster key if the options have it, and otherwise by an automatic invite. If that fails
@@ -185,14 +190,18 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
     ) -> Result<Option<NodeInfo>, P::Error> {
         let prepared_setup = Box::pin(self.open_vault_and_prepare_join(passphrase)).await?;
         let add_node = async {
-            let join = prepared_setup?;
-            let free = join.free_space(NewDisks::default())?.saturating_sub(pending_bytes);
-            let space = join.former_capacity.and_then(|bytes| space::successor_offer(bytes, free));
+            let local_setup = prepared_setup?;
+            let free = local_setup.free_space(NewDisks::default())?.saturating_sub(pending_bytes);
+            let space = local_setup.former_capacity.and_then(|bytes| space::successor_offer(bytes, free));
             let space = space.ok_or_else(|| {
                 SystemError::Refused(Message::plain("its disk has too little room beside your files"))
             })?;
-            Box::pin(join.add_node(&JoinOptions { space, passphrase: passphrase.clone(), ..JoinOptions::default() }))
-                .await
+            Box::pin(local_setup.add_node(&JoinOptions {
+                space,
+                passphrase: passphrase.clone(),
+                ..JoinOptions::default()
+            }))
+            .await
         };
         Ok(add_node.await.unwrap_or_else(|why| {
             self.host.listener.report(SetupEvent::NodeNotReplaced(why));

@@ -207,7 +207,7 @@ async fn show_recovery_sheet(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let session = Box::pin(ui.context.open_as_owner()).await?;
     session.cluster().refresh().await?;
     let is_new_vault = false;
-    ui.prompter().hand_over(&session.access().recovery_sheet()?, is_new_vault)?;
+    ui.prompter().deliver_sheet(&session.access().recovery_sheet()?, is_new_vault)?;
     Ok(())
 }
 

@@ -102,7 +102,8 @@ fn ask_for_name(ui: &FormDialogue<'_>, inviter: &Inviter<'_>) -> anyhow::Result<
 pub(crate) fn cancel_invite(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let local_setup = inspect_local_node(ui)?;
     let inviter = Inviter::of(&local_setup.node)?;
-    let open_invites = inviter.pending_invites(None)?;
+    let id_to_cancel = None;
+    let open_invites = inviter.list_or_cancel(id_to_cancel)?;
     if open_invites.is_empty() {
         let form = Form::result("No invitation is open").paragraph("Each one was used, was cancelled or has run out.");
         return ui.show(form);
@@ -115,9 +116,8 @@ pub(crate) fn cancel_invite(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     form.has_no_default = true;
     let cancelled_invite = ui.ask(form, |answer| {
         let invite = open_invites.get(answer.option).context("no such invitation is open")?;
-        // Given an id, `pending_invites` cancels that invite.
         let id_to_cancel = Some(invite.id.clone());
-        inviter.pending_invites(id_to_cancel)?;
+        inviter.list_or_cancel(id_to_cancel)?;
         Ok(invite)
     })?;
     ui.show(Form::result(format!("The invitation for {} is cancelled", invitee_name(cancelled_invite))))

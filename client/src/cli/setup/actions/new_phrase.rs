@@ -92,7 +92,7 @@ async fn show_sheet(ui: &FormDialogue<'_>, folder: &VaultFolder) -> anyhow::Resu
     let sheet = session.access().recovery_sheet()?;
     session.close().await;
     let is_new_vault = true;
-    ui.prompter().hand_over(&sheet, is_new_vault)?;
+    ui.prompter().deliver_sheet(&sheet, is_new_vault)?;
     record_sheet_shown(folder)?;
     Ok(sheet.secret.clone())
 }
@@ -107,8 +107,7 @@ fn confirm_move(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
 /// Does what `join --lock` does for the vault in `folder`: sets up its nightly backup, and removes its recovery
 /// `phrase` from this computer.
 async fn set_up_locked(ui: &FormDialogue<'_>, folder: &VaultFolder, phrase: VaultSecret) -> anyhow::Result<()> {
-    // Without an address, `via_node` only copies the context.
-    let base_context = ui.context.via_node(None);
+    let base_context = ui.context.clone();
     let new_vault_context =
         CommandContext { vault: Some(folder.name().into()), cached_phrase: OnceLock::from(phrase), ..base_context };
     let options = SetupOptions { lock: Some(true), ..SetupOptions::default() };

@@ -113,7 +113,7 @@ pub(crate) fn change_space(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
         Ok(space::check_offer(&local_setup, size, max_offer)?)
     })?;
 
-    let change = SpaceChange { join: &local_setup, space: new_offer };
+    let change = SpaceChange { local_setup: &local_setup, space: new_offer };
     let amount = human::size(new_offer.0);
     let confirmation = Form::new(format!("If you give {amount}"), &format!("Give {amount}"))
         .paragraphs(change.excess_warning().map(|warning| warning.plain));

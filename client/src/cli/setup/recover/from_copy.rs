@@ -13,7 +13,7 @@ use crate::cli::context::CommandContext;
 use crate::cli::failure::{NotFoundError, UsageError};
 use crate::cli::terminal::console::{JobKind, JobReporter};
 use crate::cli::terminal::prompt::confirm;
-use crate::operations::setup::{ambiguous_computer_error, as_of, find_computer};
+use crate::operations::setup::{ambiguous_computer_error, computer_at_backup, find_computer};
 use crate::system::SystemError;
 
 /// The folder in the target that holds the plan until all files are restored, as this computer has no vault folder.
@@ -48,7 +48,8 @@ pub(super) async fn recover(
     let state = context.read_state_checked(session, must_be_newest).await?;
     let computers = BackedUpComputer::all(session, &state, &context.list_snapshots(session, &state).await?).await?;
     // Take the computer as it was at the backup that `--backup` names, or else at its last one.
-    let computer = as_of(session, &state, choose_computer(&computers, args)?, args.backup.as_deref()).await?;
+    let computer =
+        computer_at_backup(session, &state, choose_computer(&computers, args)?, args.backup.as_deref()).await?;
     let target = create_target(args)?;
     let may_be_stolen = false;
     let mut plan = Box::pin(RecoveryPlan::for_computer(

@@ -27,7 +27,7 @@ pub(super) async fn list_computers(
 ) -> Result<Vec<BackedUpComputer>, SystemError> {
     let listing = Box::pin(async {
         let existing = readable_snapshots(session, state, host.observer).await?;
-        // A snapshot that a guest device made counts for that device.
+        // A guest (a device that may only add snapshots) is recorded in the listing, any other maker in the snapshot.
         let device_of = |listed: &ListedSnapshot| listed.guest.or(listed.snapshot.device);
         // Add the deleted snapshots of those devices that have no snapshot left.
         // An unreadable history must not block the recovery of the snapshots that still exist.
@@ -43,7 +43,7 @@ pub(super) async fn list_computers(
 /// from before the theft. Without a time, all backups are returned as uncertain.
 ///
 /// A thief can backdate a snapshot, so certainty needs the vault's history to reach back far enough.
-pub(super) async fn before_theft(
+pub(super) async fn computer_before_theft(
     host: HostContext<'_>,
     session: &Session,
     state: &State,
@@ -53,6 +53,7 @@ pub(super) async fn before_theft(
     let mut snapshots = readable_snapshots(session, state, host.observer).await?;
     let mut is_trusted = false;
     if let Some(last_safe_ms) = last_safe_ms {
+        // First go by the snapshots' own dates. Then, if the history allows, keep only those that the vault really had.
         snapshots.retain(|listed| listed.snapshot.time_ms <= last_safe_ms);
         let past_listing =
             Box::pin(async { session.snapshots(&session.history().past().await.state_at(last_safe_ms).await?).await });
@@ -200,8 +201,10 @@ fn infer_lost_computer<'a>(
     {
         return Ok(computer);
     }
-    // If this computer already has backups of its own, the other one may still be in use. One that was added with a
-    // device code may be a friend's. A revoked one can no longer be in use.
+    // Take the only candidate for the lost one only if it is unlikely to be in use:
+    //
+    // - This computer must be new. If it has backups of its own, the candidate may just be the member's second one.
+    // - The candidate must be the owner's, or revoked already. One that was added with a code may be a friend's.
     let is_new_computer = !vault.nightly_profile().exists() || Recovery::is_pending(vault);
     match computers {
         [only] if is_new_computer && (only.belongs_to_owner || only.is_revoked) => Ok(only),
