@@ -10,7 +10,7 @@
 //! - Each scheduled backup carries them as `BackupFacts`. A thief with a guest's key can forge those.
 //! - An agent that may prune writes them into a *note*, a small record in the vault that no guest can write.
 //!
-//! The note takes priority, except that a backup can withdraw the right to prune.
+//! The note takes priority, except that a backup can withdraw the right to prune. The entry point is [`list`].
 //!
 //! One setting is the *retention preference*: whether the user consents to the automatic deletion of old backups, and
 //! how many daily, weekly, monthly and yearly ones are kept.
@@ -198,8 +198,7 @@ impl ComputerRecord {
         self.trusted_retention = find_trusted_retention(backup, facts, noted_settings);
         self.retention = self.trusted_retention.unwrap_or(facts.retention);
 
-        // A trusted preference comes from a note or from a backup by an owner's device. Writing either takes a device
-        // that may prune, so the computer has one.
+        // Only a device that may prune can write a trusted preference, whether into a note or into its own backup.
         let has_pruning_device = self.trusted_retention.is_some();
         // If the user later protects that device with a passphrase, the agent can no longer prune, and cannot remove
         // its outdated note either. So a backup that denies the right to prune overrides the note.
@@ -213,8 +212,7 @@ impl ComputerRecord {
         self.admitted_ms = self.admitted_ms.max(Some(device.cert.issued_ms()));
         if device.is_nightly() {
             self.nightly_device = Some(device.cert.device());
-            // A nightly device exists only for a schedule, so assume one unless trusted settings have decided the
-            // matter.
+            // A nightly device implies a schedule. But trusted settings, if any, have already set `is_scheduled`.
             if self.trusted_retention.is_none() {
                 self.is_scheduled = true;
             }
@@ -428,10 +426,11 @@ async fn last_scheduled_backup<'a>(
     for listed in searched {
         match BackupFacts::read(session, state, listed).await {
             Ok(Some(facts)) => return Ok(Some((listed, facts))),
+            Ok(None) => {}
             // Skip a backup whose data is lost. Skip any unreadable backup by a guest too, so that a guest cannot make
             // the whole list fail.
-            Err(error) if !is_loss(&error) && listed.guest.is_none() => return Err(error),
-            Ok(None) | Err(_) => {}
+            Err(error) if is_loss(&error) || listed.guest.is_some() => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(None)

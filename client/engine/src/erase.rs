@@ -4,10 +4,14 @@
 //! repacks the stripes that held its data or its name, and verifies the result. Like any forgotten snapshots, the old
 //! versions remain on the nodes for the vault's grace period. An interrupted run can be repeated.
 //!
-//! This has nothing to do with erasure coding. The path's *aliases* are the other paths that lead to the same file
-//! through symbolic links. A *conflict copy* is the second version of a live file that a merge has kept under another
-//! name. Both are erased too. A *gift* is a file or folder that is shared with another member; it is *open* until it
-//! expires or is ended. `Erasures` is this computer's record of the stripes that still have to be repacked.
+//! Besides the path itself, these are removed:
+//!
+//! - its *aliases*, the other paths that lead to the same file through symbolic links
+//! - its *conflict copies*, the second versions of a live file that a merge has kept under another name
+//! - the *gifts* (files shared with another member) that would keep its data on the nodes
+//!
+//! `Erasures` is this computer's record of the stripes that still have to be repacked. None of this has to do with
+//! erasure coding.
 
 mod aliases;
 mod contents;
@@ -117,7 +121,7 @@ pub struct ErasePreview {
     pub conflict_copies: BTreeSet<Bytes>,
     /// A mount on this computer has a change to it that is not uploaded yet. The caller sets this.
     pub is_staged: bool,
-    /// The open gifts of that path, or of one above or below it.
+    /// The open gifts (those that have not expired or ended) of that path, or of one above or below it.
     pub gifts: Vec<String>,
     /// The other open gifts. A gift keeps its stripes from being deleted, so one of these is ended too if its stripes
     /// may contain the erased data.
@@ -367,8 +371,9 @@ impl Erasure {
         })
     }
 
-    /// Ends the gifts of the path, and the gifts that would keep alive one of the `stripes_with_erased_data`,
-    /// which may contain its data. Returns the ended gifts.
+    /// Ends the gifts of the path, and any other gift that may keep erased data from being deleted. Another gift stays
+    /// only if all its stripes are live anyway, and none is among the `stripes_with_erased_data`. Returns the ended
+    /// gifts.
     async fn end_gifts(
         &self,
         writer: &mut Writer,
@@ -423,6 +428,7 @@ impl Erasure {
         for gift in &ended {
             observer.notice(Notice::GiftEnded(&gift.label()));
         }
+        // `rewrite_snapshots` may have updated the snapshot ids in these records.
         if !journal.maintenance.large_losses.is_empty() {
             journal.write(vault).map_err(io::Error::other)?;
         }

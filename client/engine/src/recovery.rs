@@ -10,11 +10,13 @@
 //! 2. Each night, `Recovery::resume` restores more files (see `attempt`). No backup runs meanwhile.
 //! 3. The recovery *ends*, and backups run again. Files that are still missing are gaps, which later runs try to fill.
 //!
-//! The plan is *provisional* while a newer backup of the lost computer may still appear. That is so if nodes were
-//! offline during the planning, or if that computer still works and has been asked for a last backup (a *handover*).
-//! When such a backup appears, `catch_up` switches to a plan for it, even after the end, and step 2 begins again. The
-//! parts of the replaced plan are then *superseded*. A plan is *final* if it must never switch, because the user has
-//! chosen its backup, or because the computer was stolen.
+//! The plan is *provisional* while a newer backup of the lost computer may still appear. There are two causes:
+//!
+//! - Nodes were offline during the planning.
+//! - That computer still works, and has been asked for a last backup. This is a *handover*.
+//!
+//! When the newer backup appears, `catch_up` switches to a plan for it, and step 2 begins again, even if the recovery
+//! had ended. A *final* plan never switches: the user has chosen its backup, or the computer was stolen.
 
 mod absent_disks;
 mod attempt;
@@ -79,8 +81,8 @@ pub struct Recovery {
     /// Set while the old computer still works, and is expected to make a last backup.
     #[serde(default)]
     handover: Option<Handover>,
-    /// How many more files are put aside now than before the recovery caught up with a later backup.
-    /// These conflict with the later backup, so the user must choose between the versions.
+    /// The number of files that were put aside because of a switch to a newer backup, after the recovery had ended. The
+    /// user must choose between their versions.
     #[serde(default)]
     late_conflicts: u64,
     /// The files that were still missing when the recovery ended.
@@ -111,7 +113,8 @@ struct RecoveryProgress {
     has_ended_once: bool,
     /// The last run was not waiting for any node, so any wait was for a disk.
     waits_only_for_disk: bool,
-    /// A later backup has replaced one whose files were already restored, and may have deleted some of them.
+    /// The plan has switched to a newer backup. Files that were restored from the older one, but are deleted in the
+    /// newer one, may be left on the disk.
     has_leftovers: bool,
     /// The baseline for `late_conflicts`: how many files had been put aside when an ended recovery first caught up.
     #[serde(rename = "aside_before")]
@@ -253,8 +256,7 @@ impl Recovery {
             // were replaced since. So start a new ledger.
             self.progress.ledger_id = None;
         }
-        // Only a switch to a later backup can show that restored files were deleted since. A final plan may be an
-        // earlier one.
+        // A file that a newer backup lacks was deleted. A final plan may be for an older backup, which proves nothing.
         self.progress.has_leftovers = !plan.is_final();
         self.plan.replace_with(plan);
         self.ended_ms = None;
@@ -279,6 +281,7 @@ impl Recovery {
         };
         let lost = computers.iter().find(is_planned);
 
+        // Switch to the newest backup, unless the user has chosen one.
         if let Some(lost) = lost
             && !self.plan.is_chosen
         {
@@ -291,8 +294,9 @@ impl Recovery {
             self.adopt_newer_plan(newer_plan, lost);
         }
 
+        // A current state hides no backup. The plan then stays provisional only while a handover goes on.
         if state.freshness == Freshness::Current {
-            self.end_handover(session, lost).await?;
+            self.end_handover_if_due(session, lost).await?;
             if self.handover.is_none() {
                 self.provisional_ms = None;
             }
@@ -336,8 +340,8 @@ impl Recovery {
         }
         self.switch_plan(newer_plan);
         if keeps_older_files {
-            // The superseded parts identify the restored files that newer versions may replace. Without them, the
-            // older files count as the user's own, and stay.
+            // `superseded` has the old plan's parts, whose restored files may be replaced by newer versions. Without
+            // that list, those files count as the user's own, and stay.
             self.plan.superseded.clear();
         }
         self.new_folders.extend(added_paths.into_iter().map(|path| self.plan.locations.local_path(path)));
@@ -345,7 +349,11 @@ impl Recovery {
 
     /// Retires the `old` computer's devices if it has made its last backup, or if that backup is no longer expected.
     /// They lose access, but their backups stay trusted.
-    async fn end_handover(&mut self, session: &Session, old: Option<&BackedUpComputer>) -> Result<(), SessionError> {
+    async fn end_handover_if_due(
+        &mut self,
+        session: &Session,
+        old: Option<&BackedUpComputer>,
+    ) -> Result<(), SessionError> {
         let Some(handover) = &self.handover else { return Ok(()) };
         let has_made_final_backup = old.is_some_and(BackedUpComputer::has_made_final_backup);
         let is_overdue = handover.is_overdue(session).await;

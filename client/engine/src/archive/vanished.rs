@@ -48,18 +48,26 @@ pub(super) struct DeletionCheck {
 impl DeletionCheck {
     /// Returns whether `error` means that `path` was deleted. `origin` is where the walk found it.
     pub(super) fn was_deleted(&mut self, path: &Path, origin: Option<ListingOrigin>, error: &io::Error) -> bool {
-        let Some(origin) = origin.filter(|_| is_gone(error)) else { return false };
+        let Some(origin) = origin else { return false };
+        if !is_gone(error) {
+            return false;
+        }
         // Its folder may be deleted too. Find the nearest one that exists, up to the folder that the user named.
         let mut upwards = path.ancestors().take(origin.depth).filter_map(|path| path.parent().zip(path.file_name()));
         let nearest = upwards.find_map(|(folder, name)| Some((folder, name, stat(folder).ok()?.dev())));
+        let Some((folder, name, device)) = nearest else { return false };
         // If that folder is now on another device, the file's disk was removed.
-        let Some((folder, name, _)) = nearest.filter(|(.., device)| *device == origin.device) else { return false };
-        // List the folder unless it is cached. A cached listing that has the name may be out of date, so it is
-        // renewed too, up to the limit.
-        if self.folder != folder || (self.names.contains(name) && self.futile_relists < RELIST_LIMIT) {
+        if device != origin.device {
+            return false;
+        }
+
+        let is_cached = self.folder == folder;
+        // A cached listing that still has the name may be from before the deletion.
+        let should_relist = is_cached && self.names.contains(name) && self.futile_relists < RELIST_LIMIT;
+        if !is_cached || should_relist {
             let names = fs::read_dir(folder).and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect());
             let Ok(names) = names else { return false };
-            let futile_relists = if self.folder == folder { self.futile_relists } else { 0 };
+            let futile_relists = if is_cached { self.futile_relists } else { 0 };
             *self = Self { folder: folder.into(), names, futile_relists };
             self.futile_relists += u32::from(self.names.contains(name));
         }

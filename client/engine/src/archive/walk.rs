@@ -214,9 +214,10 @@ impl<'a> Walk<'a> {
         matches!(self.mode, WalkMode::Backup(filter) if filter.nested_named_paths.contains(path))
     }
 
-    /// Checks whether cloud storage or the decrypted view of an encrypted folder was mounted at `folder` during the
-    /// backup. Such mounts are backed up only if named. The filter has already excluded those that existed at the
-    /// start, so this reads the mount table again. Returns true if the folder is therefore omitted, and records that.
+    /// Adds `folder` to `omitted` if an opt-in mount has appeared there during the backup. Returns whether it did.
+    ///
+    /// *Opt-in* mounts are cloud storage and the decrypted views of encrypted folders. They are backed up only if
+    /// named. The filter knows only those that existed at the start, so this reads the mount table again.
     fn omit_if_late_mount(&mut self, folder: &PendingPath) -> bool {
         let WalkMode::Backup(filter) = self.mode else { return false };
         let is_omitted = filter.excluded_kinds.contains(&PathKind::Mount)
@@ -245,8 +246,8 @@ impl<'a> Walk<'a> {
         !self.omit_if_late_mount(folder)
     }
 
-    /// Returns whether a vault is mounted here, or any file system while the user excludes those. Errors from such a
-    /// mount are ignored: it may be dead, or belong to another user and be closed even to root.
+    /// Returns whether the walk skips a mount at this path. It always skips a mounted vault, and with the option
+    /// `other_file_systems` any mount.
     fn is_unwanted_mount(&self, pending: &PendingPath) -> bool {
         let excludes_all = matches!(self.mode, WalkMode::Backup(filter) if filter.excludes.other_file_systems);
         pending.was_listed() && mount_table::at(&pending.path).is_some_and(|mount| mount.is_vault || excludes_all)
@@ -256,6 +257,7 @@ impl<'a> Walk<'a> {
     fn examine(&mut self, pending: &PendingPath, in_image: Option<&ImagePath>) -> io::Result<ExaminedPath> {
         let is_put = matches!(self.mode, WalkMode::Put(_));
         let read_path = in_image.map_or(&pending.path, |image| &image.path);
+        // Touching a folder on an unresponsive network mount would block.
         if let WalkMode::Backup(filter) = self.mode
             && pending.key.ends_with(b"/")
         {
@@ -279,8 +281,9 @@ impl<'a> Walk<'a> {
         Ok(ExaminedPath { metadata, device, excluded, is_tagged: false })
     }
 
-    /// Visits one path. Returns `None` if it yields no entry, because it is excluded or was deleted meanwhile.
-    fn visit(&mut self, pending: PendingPath) -> Result<Option<WalkEntry>, UnreadablePath> {
+    /// Builds the entry for one path, and queues a folder's children. Returns `None` if the path is excluded, or was
+    /// deleted meanwhile.
+    fn build_entry(&mut self, pending: PendingPath) -> Result<Option<WalkEntry>, UnreadablePath> {
         let mut in_image = None;
         if let WalkMode::Backup(filter) = self.mode {
             // Do not back up the image itself.
@@ -292,6 +295,7 @@ impl<'a> Walk<'a> {
         let ExaminedPath { metadata, device, excluded, is_tagged } = match self.examine(&pending, in_image.as_ref()) {
             Ok(examined) => examined,
             Err(error) => {
+                // An unwanted mount may be dead, or belong to another user and be closed even to root.
                 let is_harmless = self.deletion_check.was_deleted(&pending.path, pending.origin, &error)
                     || self.is_unwanted_mount(&pending);
                 return if is_harmless { Ok(None) } else { Err(UnreadablePath { path: pending.path, error }) };
@@ -350,7 +354,7 @@ impl Iterator for Walk<'_> {
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let pending = self.stack.pop()?;
-            if let Some(item) = self.visit(pending).transpose() {
+            if let Some(item) = self.build_entry(pending).transpose() {
                 return Some(item);
             }
         }

@@ -13,7 +13,7 @@
 //! - Only the metadata (EXIF tags) of a picture was edited. A *sample* of a few pictures is downloaded to check that.
 //! - A file that nobody would miss has changed, such as one in the desktop's trash (`is_ignored`, `is_expendable`).
 //!
-//! A *key* is a path as a snapshot's tree stores it. A *precious* file is a photo, a video or a document.
+//! The entry point is [`count_files_in_large_losses`]. A *key* is a path as a snapshot's tree stores it.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -68,8 +68,8 @@ pub(crate) struct BackupPair {
 impl BackupPair {
     /// Returns whether the newer backup lacks a file of the older one, or has rewritten it.
     ///
-    /// A file is rewritten if at most half of its chunks remain, so any change of a small file counts. So does any
-    /// change of a photo, video, document or dormant file, because ransomware often encrypts only a part of each file.
+    /// A file is rewritten if at most half of its chunks remain. For a photo, video, document or dormant file, any
+    /// change is a rewrite, because ransomware often encrypts only a part of each file.
     pub(crate) async fn is_deleted_or_rewritten(
         &self,
         session: &Session,
@@ -107,9 +107,10 @@ impl BackupPair {
         // file is not dormant if the previous backup has other content with the same time.
         let Some(previous) = &self.before_older else { return Ok(true) };
         let earlier = previous.get(key).await?;
-        Ok(earlier.is_none_or(|earlier| {
-            earlier.mtime_ns != old.mtime_ns || session.snapshot_list().same_content(&earlier, old)
-        }))
+        let had_hidden_write = earlier.is_some_and(|earlier| {
+            earlier.mtime_ns == old.mtime_ns && !session.snapshot_list().same_content(&earlier, old)
+        });
+        Ok(!had_hidden_write)
     }
 }
 
@@ -163,8 +164,8 @@ struct LostFile {
     folder_index: usize,
     /// It is a photo, a video or a document.
     is_precious: bool,
-    /// `before_older` and `older` have the same version, so the user was not working on the file. Losing most of a
-    /// folder's files is a large loss even in a small folder, if they were settled.
+    /// The file is *settled*: `before_older` and `older` have the same version, so the user was not working on it.
+    /// Losing most of a folder's settled files is a large loss even in a small folder.
     is_settled: bool,
     is_deleted: bool,
     /// It is a picture of about its old size, so perhaps only its metadata has changed.
@@ -248,8 +249,8 @@ impl LossSearch<'_> {
             if self.lost_files.len() + self.twice_rewritten_pictures.len() >= MAX_CHANGED_FILES {
                 break;
             }
-            let Difference { key, left: old, right: new } = &difference;
             // `left` is the entry in the older backup, and `right` the one in the newer.
+            let Difference { key, left: old, right: new } = &difference;
             let folder_index = self.folder_keys.iter().position(|folder_key| key.starts_with(folder_key));
             if is_ignored(&difference, folder_index.map_or(&[], |index| &self.folder_keys[index])) {
                 continue;
@@ -376,6 +377,7 @@ async fn count_if_large(
     if counts.files == 0 {
         return Ok(0);
     }
+    // Count the files that the folder had, since a loss is measured against them.
     let mut scan = pair.older.scan(folder_key.clone());
     let mut former_file_count = 0;
     while former_file_count <= MAX_COUNTED_FILES_PER_LOST_FILE * counts.files
@@ -383,6 +385,7 @@ async fn count_if_large(
     {
         former_file_count += u64::from(entry.kind != EntryKind::Dir && !is_expendable(&key, folder_key));
     }
+    // If the sample shows that only tags were edited, the rewritten pictures are not lost.
     if counts.is_large(former_file_count) && Box::pin(pictures.have_only_new_tags(&pair.older, &pair.newer)).await? {
         counts = loss.without_edited_pictures;
     }
@@ -411,7 +414,7 @@ pub(super) async fn count_large_loss_in_moved_folder(
 ) -> Result<u64, SessionError> {
     let BackupFolder { reader: older, key: old_key } = older;
     let BackupFolder { reader: newer, key: new_key } = newer;
-    // The old contents that the newer backup has not shown yet, each with whether its file is precious.
+    // Collect the old contents, each with whether its file is a photo, a video or a document.
     let mut missing_contents = HashMap::new();
     let mut scan = older.scan(old_key.clone());
     while let Some((key, entry)) = scan.next().await?
@@ -423,6 +426,7 @@ pub(super) async fn count_large_loss_in_moved_folder(
         }
     }
     let former_file_count = missing_contents.len() as u64;
+    // Remove those that the newer backup still has.
     let mut scan = newer.scan(new_key.clone());
     while let Some((key, entry)) = scan.next().await? {
         if !is_expendable(&key, &new_key) {

@@ -47,6 +47,7 @@ impl Coverage {
     pub(crate) async fn covers(&mut self, key: &[u8]) -> Result<bool, SessionError> {
         let innermost = self.roots.iter().filter(|root| path::is_within(key, root)).max_by_key(|root| root.len());
         let Some(root) = innermost else { return Ok(false) };
+        // Inside a folder that the snapshot is known to lack, start at that folder.
         let mut child = match &self.last_missing {
             Some(missing) if key.starts_with(missing) => &key[..missing.len()],
             _ => key,

@@ -96,6 +96,7 @@ impl Generation {
         self.home.is_some()
     }
 
+    /// Returns the time of its last backup, or 0 if it has none.
     fn last_ms(&self) -> u64 {
         self.active_ms.as_ref().map_or(0, |times| *times.end())
     }
@@ -125,9 +126,8 @@ impl Generation {
         if let Some(recovered_paths) = recovered_paths
             && self.successor.is_some()
         {
-            // This generation has a successor, so the recovery's mapping applies to it.
-            // The recovery maps only the paths of the last predecessor. So if that had `/data/user2` and this
-            // generation had `/data/user`, first map `/data/user` to `/data/user2`.
+            // The recovery's mapping starts from the last predecessor's paths, and this generation may be older. If it
+            // had `/data/user`, and the last predecessor had `/data/user2`, first map the former to the latter.
             return vec![PathMap::of_homes(home, &recovered_paths.old_home), recovered_paths.map.clone()];
         }
         vec![PathMap::of_homes(home, current_home)]

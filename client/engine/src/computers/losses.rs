@@ -103,6 +103,7 @@ pub(crate) async fn recent_losses(
         loss.baseline_id.is_some() && loss.is_within_protection_period(last_ms)
     });
 
+    // Compare the recent backups, to find the losses that nobody has noted.
     for index in backups.len().saturating_sub(MAX_COMPARED_BACKUPS)..backups.len() {
         let made_ms = backups[index].snapshot.made_ms(now_ms);
         if last_ms.saturating_sub(made_ms) >= DELETED_FILE_RETENTION_MS {
@@ -161,6 +162,7 @@ pub(crate) async fn find_large_losses(
     found_ms: u64,
 ) -> Result<Vec<LargeLoss>, SessionError> {
     let Some(&last_backup) = earlier.last() else { return Ok(Vec::new()) };
+    // A folder whose disk has a new mount point is compared separately, with its former path.
     let former_paths = if last_backup.snapshot.paths == new.snapshot.paths {
         BTreeMap::new()
     } else {
@@ -217,15 +219,11 @@ impl LossFinder<'_> {
         let open_reader = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot));
         let no_longer_excluded =
             reopened_folders(&open_reader(earlier[newest_index]), &open_reader(new), folders).await?;
-        baselines.extend(
-            baselines_before_exclusions(
-                &earlier[..newest_index],
-                open_reader,
-                &no_longer_excluded,
-                &mut self.new_coverage,
-            )
-            .await?,
-        );
+        let before_newest = &earlier[..newest_index];
+        let older_baselines =
+            baselines_before_exclusions(before_newest, open_reader, &no_longer_excluded, &mut self.new_coverage)
+                .await?;
+        baselines.extend(older_baselines);
         baselines.sort_by_key(|index| std::cmp::Reverse(*index));
         baselines.dedup();
         Ok(())

@@ -132,12 +132,14 @@ pub(crate) struct ComputerNotes {
 impl ComputerNotes {
     /// Reads all notes. It fails if any may be missing, because each of them may protect a snapshot.
     pub(crate) async fn read_all(session: &Session, state: &State) -> Result<Self, SessionError> {
-        Self::list(session, state, false).await
+        let skips_unreadable = false;
+        Self::list(session, state, skips_unreadable).await
     }
 
     /// Reads the notes that are available now, and skips the others.
     pub(crate) async fn read_available(session: &Session, state: &State) -> Result<Self, SessionError> {
-        Self::list(session, state, true).await
+        let skips_unreadable = true;
+        Self::list(session, state, skips_unreadable).await
     }
 
     async fn list(session: &Session, state: &State, skips_unreadable: bool) -> Result<Self, SessionError> {
@@ -190,12 +192,11 @@ impl ComputerNotes {
 
     /// Returns the agent's settings. Concurrent notes are merged so that the most data is kept.
     pub(super) fn agent_settings(&self, devices: &BTreeSet<DeviceId>) -> Option<NotedAgentSettings> {
-        let rules =
-            self.collect_notes(
-                devices,
-                |note| if let ComputerNote::AgentSettings(rule) = note { Some(*rule) } else { None },
-            );
-        rules.into_iter().reduce(|one, other| NotedAgentSettings {
+        let noted = self.collect_notes(devices, |note| match note {
+            ComputerNote::AgentSettings(settings) => Some(*settings),
+            _ => None,
+        });
+        noted.into_iter().reduce(|one, other| NotedAgentSettings {
             retention: one.retention.longer(other.retention),
             backs_up: one.backs_up || other.backs_up,
         })
@@ -244,12 +245,11 @@ impl ComputerNotes {
 
     /// Returns when the user was last notified that retention will be applied to this computer's backups.
     pub(crate) fn retention_notified_ms(&self, devices: &BTreeSet<DeviceId>) -> Option<u64> {
-        self.collect_notes(
-            devices,
-            |note| if let ComputerNote::RetentionNotified(ms) = note { Some(*ms) } else { None },
-        )
-        .into_iter()
-        .max()
+        let times = self.collect_notes(devices, |note| match note {
+            ComputerNote::RetentionNotified(ms) => Some(*ms),
+            _ => None,
+        });
+        times.into_iter().max()
     }
 
     /// Adds a note about a device. Like the other changes, it is stored only by `commit`.

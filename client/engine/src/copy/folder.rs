@@ -168,7 +168,8 @@ impl CopyFolder {
             Err(CopyError::Absent(_)) => create_folder(path)?,
             copy => return copy,
         }
-        if list_names(path)?.iter().any(|name| !name.starts_with(MARKER_FILE) && !name.starts_with('.')) {
+        let is_foreign = |name: &String| !name.starts_with(MARKER_FILE) && !name.starts_with('.');
+        if list_names(path)?.iter().any(is_foreign) {
             return Err(CopyError::NotEmpty(path.into()));
         }
         // Make the new folder's entry in its parent durable.
@@ -275,6 +276,7 @@ impl CopyFolder {
     pub(crate) fn store_partial(&self, header: &SignedHeader, blocks: &[(u64, Bytes)]) -> Result<(), CopyError> {
         let file = self.stripe_path(&header.id());
         let mut data = match fs::read(&file) {
+            // Skip the header's length and the header.
             Ok(bytes) => bytes.get(size_of::<u32>() + header.bytes().len()..).unwrap_or_default().to_vec(),
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             // The file may hold the only surviving copy of some blocks, so do not replace it.

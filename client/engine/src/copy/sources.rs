@@ -152,6 +152,7 @@ impl LocalStripe {
         let mut buffers = Vec::new();
         let mut position = range.start;
         while position < range.end {
+            // This is the part of the range that lies in the current row.
             let row = position..range.end.min((position + 1).next_multiple_of(BLOCK_LEN as u64));
             buffers.push(
                 self.read_or_rebuild(index, &row, BlockTrust::Verified)
@@ -235,8 +236,8 @@ impl FolderSources {
         let folders = [&self.copy_heads.lock()[..], &self.node_heads].concat();
         let folder_count = |head: &SignedHead| folders.iter().filter(|heads| heads.contains(head)).count();
         let is_accepted = |head: &&SignedHead| {
-            !table.vault_states().distrusts(self.vault, head.device.device())
-                || folder_count(head) >= folders.len().min(2)
+            let is_signer_trusted = !table.vault_states().distrusts(self.vault, head.device.device());
+            is_signer_trusted || folder_count(head) >= folders.len().min(2)
         };
         let vault_heads = folders.iter().flatten().filter(|head| head.vault() == self.vault);
         // A head names the live set of the last prune. It counts only if the vault policy permits that prune.
@@ -302,6 +303,7 @@ impl FolderSources {
                 damaged_rows: OnceLock::new(),
             });
         };
+        // A copy's file has the k data shards one after another, without block hashes.
         for copy in &self.copies {
             let Ok((_, header, start)) = copy.open_stripe(id) else { continue };
             let file = Arc::from(copy.stripe_path(id));
@@ -346,6 +348,7 @@ impl FolderSources {
         let mut buffers = Vec::new();
         let mut position = range.start;
         while position < range.end {
+            // Read from the data shard that has this position, up to the end of the shard or of the range.
             let (index, offset) = stripe.header.locate(position);
             let part = offset..u64::from(stripe.header.shard_len).min(offset + range.end - position);
             // With `Any`, go row by row, so that each row tries verified blocks before it falls back to others.

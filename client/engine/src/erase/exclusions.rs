@@ -129,6 +129,7 @@ fn end_exclusions(vault: &VaultFolder, should_end: impl Fn(&ErasedPath) -> bool)
         profile.save()
     };
     edit_profile().map_err(io::Error::other)?;
+    // Mark the records as ended.
     UserChoices::change(vault, |choices| {
         for erased in choices.erased.iter_mut().filter(|erased| ended.contains(erased)) {
             erased.added_exclusions.clear();

@@ -55,6 +55,7 @@ impl LivePath {
             for above in std::mem::take(&mut found) {
                 let folder = if above.is_empty() { above } else { path::dir_of(&above) };
                 found.insert([&folder[..], original].concat().into());
+                // The names of all conflict copies of `original` begin alike.
                 let mut scan = tree.scan([&folder[..], &copy_prefix(original)].concat().into());
                 while let Some((key, _)) = scan.next().await? {
                     let name = key[folder.len()..].split(|byte| *byte == b'/').next().unwrap_or_default();
@@ -65,6 +66,7 @@ impl LivePath {
             }
         }
 
+        // The original names were added without a look-up, so keep only the keys that exist.
         let mut copies = BTreeSet::new();
         for key in found {
             if key != self.0 && tree.lookup(&key).await?.is_some() {

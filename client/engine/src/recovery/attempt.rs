@@ -8,6 +8,8 @@
 //! A recovery is *pending* until it *ends*. Meanwhile no backup runs, as it would record the missing files as deleted.
 //! After the end, runs continue, to fetch the files that are still missing.
 //!
+//! [`RecoveryAttempt::run`] makes one round, and a second one if the recovery is about to end.
+//!
 //! If the old computer still works, it may make a later backup. The recovery then switches to a new plan, and the parts
 //! of the earlier plan are *superseded*. Files that only those parts have are *leftovers*.
 
@@ -158,13 +160,14 @@ impl RecoveryAttempt<'_> {
         // A backup that cannot be found is worth waiting for only while some node is offline.
         let waits_for_backup = lacks_needed_backup && self.has_offline_nodes().await;
 
-        let mut obstacles = self.round_with_disk_retry(&mut parts, ComparisonPhase::Unsynced).await?;
+        let mut obstacles = self.round_with_disk_retry(&mut parts, ComparisonPhase::BeforeWave).await?;
         obstacles.nodes_offline |= waits_for_backup;
         let is_about_to_end = self.recovery.ended_ms.is_none() && !self.must_wait(&obstacles);
         if is_about_to_end {
-            // Run a second round before the backups may begin. Before the first end, it also checks the files that
-            // the ledger lists as restored, so that the first backup does not lack any that have vanished since.
-            // `waits_for_backup` no longer matters: it is false, or the recovery has waited long enough.
+            // Before the first end, this round also checks the files that the ledger lists as restored, so that the
+            // first backup does not lack any that have vanished since.
+            //
+            // `waits_for_backup` is not added again: it is false, or the recovery has waited `MAX_WAITING_DAYS`.
             obstacles = self.round_with_disk_retry(&mut parts, ComparisonPhase::BeforeEnd).await?;
         }
 
@@ -226,9 +229,11 @@ impl RecoveryAttempt<'_> {
         let mut were_all_compared = true;
         for OpenPart { index, source, .. } in parts {
             let part = &plan.parts[*index];
-            for earlier in
-                plan.superseded.iter().filter(|earlier| earlier.path == part.path && earlier.snapshot != part.snapshot)
-            {
+            for earlier in &plan.superseded {
+                let is_older_backup_of_part = earlier.path == part.path && earlier.snapshot != part.snapshot;
+                if !is_older_backup_of_part {
+                    continue;
+                }
                 let cleanup = PartCleanup { session, backups, source, sources, part };
                 match cleanup.remove_leftovers_of(earlier, &mut tally).await {
                     Ok(was_compared) => were_all_compared &= was_compared,
@@ -315,11 +320,15 @@ impl RecoveryAttempt<'_> {
         loop {
             let restored_bytes_before = self.recovery.tally.bytes;
             let obstacles = self.round(parts, phase).await?;
+            // Any progress restarts the timeout.
             if self.recovery.tally.bytes > restored_bytes_before {
                 deadline = None;
             }
             let permanent_errors = [ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::ReadOnlyFilesystem];
-            let disk_may_return = matches!(&obstacles.disk, Some(FileError::Write(_, cause)) if !permanent_errors.contains(&cause.kind()));
+            let disk_may_return = match &obstacles.disk {
+                Some(FileError::Write(_, cause)) => !permanent_errors.contains(&cause.kind()),
+                _ => false,
+            };
             if !disk_may_return || !self.must_wait(&obstacles) {
                 return Ok(obstacles);
             }
@@ -343,7 +352,7 @@ impl RecoveryAttempt<'_> {
         for wave in 0..WAVE_COUNT {
             for part in parts.iter_mut().filter(|part| part.difference.waves.contains(&wave)) {
                 let fetched = self.restore_wave_until_unmount(part, wave).await;
-                let phase = if fetched.is_ok() { ComparisonPhase::AfterWave } else { ComparisonPhase::Unsynced };
+                let phase = if fetched.is_ok() { ComparisonPhase::AfterWave } else { ComparisonPhase::BeforeWave };
                 match fetched {
                     Ok(outcome) => obstacles.nodes_offline |= outcome.needs_offline_nodes,
                     // The other parts may lie on other disks.
@@ -353,6 +362,7 @@ impl RecoveryAttempt<'_> {
                     }
                     Err(error) => return Err(error),
                 }
+                // Compare again, to find out what the wave has restored.
                 let missing_before = part.difference.result.tally.left_out;
                 self.compare(part, phase).await?;
                 if part.difference.result.tally.left_out < missing_before {
@@ -413,10 +423,12 @@ impl RecoveryAttempt<'_> {
     async fn restore_wave_until_unmount(&self, part: &OpenPart<'_>, wave: u8) -> Result<WaveOutcome, FileError> {
         let restore = Box::pin(self.restore_wave(part, wave));
         tokio::select! {
-                    biased;
-        folder = self.recovery.progress.disks.wait_for_unmount(&part.difference.unmounted) => Err(unmounted_error(folder)),
-                    outcome = restore => outcome,
-                }
+            biased;
+            folder = self.recovery.progress.disks.wait_for_unmount(&part.difference.unmounted) => {
+                Err(unmounted_error(folder))
+            }
+            outcome = restore => outcome,
+        }
     }
 
     /// Downloads the files of one wave, and records the reasons for any failures in the part.

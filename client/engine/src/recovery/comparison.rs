@@ -1,14 +1,20 @@
 //! Compares one *part* of a recovery's plan (one backed-up path from one snapshot) with the local disk, to find what is
 //! restored and what is still missing.
 //!
-//! Each file is looked for in the *ledger* (the saved results of earlier comparisons), at its own path, and among the
-//! files that were *put aside*: restored into a separate folder, because their paths were occupied. A missing file is
-//! marked as due in one of four *waves* of downloads, so that small and recent files are restored first.
-//! A comparison also updates the ledger, and deletes obsolete files that are in the way (see `occupant`).
+//! [`PartComparison::run`] looks for each file in three places, in this order:
 //!
-//! A recovery *ends* when it lets the backups run again. It may end more than once: if it ends on Monday, and the old
-//! computer makes a newer backup on Tuesday, it reopens to restore that one. After the first end, the user may have
-//! reorganised the files, so restored ones are left alone.
+//! 1. In the *ledger*, the saved results of earlier comparisons. A file that is listed as restored is not looked for on
+//!    the disk, so the user may edit or delete it.
+//! 2. *In place*, at its own path.
+//! 3. *Aside*, in the separate folder that gets the files whose own paths are occupied.
+//!
+//! A file that is found on the disk is entered into the ledger, once it is durable. A missing file is marked as *due*
+//! in one of four *waves* of downloads, so that small and recent files are restored first. Obsolete files that are in
+//! its way are deleted (see `occupant`).
+//!
+//! A recovery *ends* when it lets the backups run again. Just before that, one comparison checks the ledger's files on
+//! the disk too. A recovery can reopen for a newer backup and end again, but it never repeats that check: by then the
+//! user may have reorganised the files.
 //!
 //! A `key` is a path in the snapshot. `members` are a file and its SQLite journals, which are only restored together.
 
@@ -55,11 +61,14 @@ const MAX_UNSYNCED_FILES: usize = 8192;
 /// | older | 1 | 2 | 3 |
 fn wave_of(entry: &Entry, time_ms: u64) -> u8 {
     let is_recent = entry.mtime_ns / 1_000_000 >= (time_ms as i64).saturating_sub(RECENT_MS);
-    match entry.size {
-        ..=PHOTO_SIZE if is_recent => 0,
-        ..=DOCUMENT_SIZE => 1,
-        size if size <= PHOTO_SIZE || is_recent => 2,
-        _ => 3,
+    if is_recent {
+        if entry.size <= PHOTO_SIZE { 0 } else { 2 }
+    } else if entry.size <= DOCUMENT_SIZE {
+        1
+    } else if entry.size <= PHOTO_SIZE {
+        2
+    } else {
+        3
     }
 }
 
@@ -91,9 +100,9 @@ pub(super) struct PartDifference {
     pub(super) needed_disk: Option<PathBuf>,
     /// Some files could not be compared, as a part of the backup cannot be read.
     pub(super) is_incomplete: bool,
-    /// The keys to restore, each with the waves that restore it.
+    /// The keys to restore, by their hashes, each with the waves that restore it.
     due: HashMap<ShortHash, DueWaves>,
-    /// The waves that have anything to restore.
+    /// The waves that must run. A key that is due does not by itself make its wave run.
     pub(super) waves: HashSet<u8>,
 }
 
@@ -120,8 +129,8 @@ impl PartDifference {
 /// When a part is compared.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum ComparisonPhase {
-    /// Before the waves, or after a wave that failed. The files that are found may not be durable yet.
-    Unsynced,
+    /// Before the waves, or after a wave that failed and must run again. The files found may not be durable yet.
+    BeforeWave,
     /// After a wave that succeeded, and so has synced its files and set the folders' modes and times.
     AfterWave,
     /// The recovery is about to end.
@@ -130,8 +139,10 @@ pub(super) enum ComparisonPhase {
 
 /// The state of one comparison.
 pub(super) struct PartComparison<'a> {
+    /// Reads the part's snapshot, and maps its keys to local paths.
     pub(super) source: &'a PartSource<'a>,
     pub(super) ledger: &'a mut RecoveryLedger,
+    /// Says which missing files the user has accepted, and so no longer wants to be downloaded.
     pub(super) choices: &'a UserChoices,
     pub(super) reporter: &'a dyn Reporter,
     /// Whether a file with the right size and time is accepted without reading it. This is set once the part has been
@@ -142,9 +153,9 @@ pub(super) struct PartComparison<'a> {
     pub(super) has_ended_once: bool,
     /// A wave has failed to restore some file, and may have left it unsynced.
     pub(super) has_wave_failed_files: bool,
-    /// The files that were found, and that wait for a sync.
+    /// The files that were found, and that are entered into the ledger after the next sync.
     pub(super) unsynced: Vec<UnsyncedFile>,
-    /// The Git repository that the current key is in.
+    /// The plan for the Git repository that the current key is in. A repository is only restored as a whole.
     pub(super) repository: Option<RepositoryPlan>,
 }
 
@@ -162,7 +173,8 @@ impl PartComparison<'_> {
         self.phase == ComparisonPhase::BeforeEnd && !self.has_ended_once
     }
 
-    /// Returns whether a file that is found may not be durable yet: the user copied it in, or its wave failed.
+    /// Returns whether a newly found file must be synced before the ledger may list it. Only a wave without failures
+    /// has synced all its files. Any other file may have been copied in by the user.
     fn needs_syncs(&self) -> bool {
         self.phase != ComparisonPhase::AfterWave || self.has_wave_failed_files
     }
@@ -175,6 +187,7 @@ impl PartComparison<'_> {
         if entry.kind == EntryKind::Dir {
             self.check_tree(root, &mut difference).await?;
         } else if !source.skips(root) {
+            // The part is a single file.
             self.check_file(root, entry, &mut difference, &mut HashSet::new()).await?;
         }
         self.sync()?;
@@ -193,10 +206,11 @@ impl PartComparison<'_> {
         while let Some((key, entry)) = unreadable.next_entry(&mut scan).await? {
             // Yield now and then, so that a long run of files without network requests does not delay a signal.
             tokio::task::consume_budget().await;
+            // `skips` is true for the paths that the plan leaves to other parts.
             if checked_journals.remove(&key) || source.skips(&key) {
                 continue;
             }
-            self.enter_repository(&key).await?;
+            self.track_repository(&key).await?;
             // A repository is ignored if another part restores a newer state of it.
             if self.repository_action() != Some(RepositoryAction::Superseded) {
                 match entry.kind {
@@ -220,8 +234,8 @@ impl PartComparison<'_> {
         Ok(())
     }
 
-    /// Decides what to do with a Git repository when the scan enters it.
-    async fn enter_repository(&mut self, key: &Bytes) -> Result<(), SessionError> {
+    /// Sets `self.repository` for this key. When the scan enters a Git repository, this decides what to do with it.
+    async fn track_repository(&mut self, key: &Bytes) -> Result<(), SessionError> {
         let Some(group) = self.source.repository_of(key) else {
             self.repository = None;
             return Ok(());
@@ -242,7 +256,7 @@ impl PartComparison<'_> {
     fn sync(&mut self) -> Result<(), FileError> {
         let paths = self.unsynced.iter().flat_map(|unsynced| &unsynced.paths).map(PathBuf::as_path);
         let folders = HashSet::<&Path>::from_iter(paths.clone().filter_map(Path::parent));
-        // Opening a cloud's placeholder would download it.
+        // A placeholder's content is only in a cloud service. Opening it would download it.
         let files = paths.filter(|path| {
             path.symlink_metadata().is_ok_and(|metadata| metadata.is_file() && !metadata.is_placeholder())
         });
@@ -263,10 +277,11 @@ impl PartComparison<'_> {
         if is_unmounted || self.repository_action() == Some(RepositoryAction::AlreadyRestored) {
             return;
         }
-        // Git needs its empty folders too.
+        // All folders of a repository that is still to be restored are due, because Git needs its empty folders too.
         let is_in_unrestored_repository = self.repository.as_ref().is_some_and(|plan| !plan.needs_no_restore);
         let is_due = if self.source.is_always_put_aside(key) {
-            // Empty folders are put aside too, but only until the recovery first ends.
+            // This folder goes aside even if its path is free, as do the settings of a program that is in use here. It
+            // is created there even if it is empty, but only until the recovery first ends.
             !self.has_ended_once
         } else {
             self.check_folder_in_place(&local_path, difference, missing)
@@ -302,8 +317,9 @@ impl PartComparison<'_> {
             }
             FolderState::Exists | FolderState::Blocked => {}
         }
-        // A folder that is not restored yet needs a wave, even if no file is missing. The last one will do.
-        if self.ledger.get(ledger_key).is_none() && !self.has_user_accepted(folder_gap()) {
+        // A folder that is not restored yet needs some wave to run, even if no file is missing. Use the last wave.
+        let is_in_ledger_now = self.ledger.get(ledger_key).is_some();
+        if !is_in_ledger_now && !self.has_user_accepted(folder_gap()) {
             difference.waves.insert(WAVE_COUNT - 1);
         }
         true
@@ -317,6 +333,7 @@ impl PartComparison<'_> {
         if local_path.is_dir() {
             return FolderState::Exists;
         }
+        // The user has deleted a restored folder. Only the recheck before the first end brings it back.
         if was_restored && !self.rechecks_restored() {
             return FolderState::LeftToUser;
         }
@@ -331,24 +348,29 @@ impl PartComparison<'_> {
         self.choices.mark_if_accepted(gap).accepted
     }
 
-    /// Checks one file. If it is a database, this also checks its journals, and adds their keys to `journals`.
+    /// Counts one file as restored or missing, and marks a missing one as due. If it is a database, this also checks
+    /// its journals, and adds their keys to `checked_journals`.
     async fn check_file(
         &mut self,
         key: &Bytes,
         entry: &Entry,
         difference: &mut PartDifference,
-        journals: &mut HashSet<Bytes>,
+        checked_journals: &mut HashSet<Bytes>,
     ) -> Result<(), SessionError> {
         let local_path = self.source.target.local_path(key);
         let wave = wave_of(entry, self.source.time_ms);
         let absent_disk = difference.unmounted.iter().find(|folder| local_path.starts_with(folder)).cloned();
         let mut members = vec![GroupMember { key: key.clone(), entry: Some(entry.clone()) }];
-        let added_journals = self.add_journals(&mut members, journals).await;
+
+        // These steps read the backup. Their errors are kept in `found_at`, because lost data only makes this one file
+        // count as missing.
+        let added_journals = self.add_journals(&mut members, checked_journals).await;
         let is_restored_by_newer_part = self.source.has_newer(key).await;
         let found_at = match (added_journals, is_restored_by_newer_part) {
             (Err(error), _) | (_, Err(error)) => Err(error),
+            // An overlapping part from a newer backup has this file too, and restores and counts it.
             (Ok(()), Ok(true)) => return Ok(()),
-            (Ok(()), Ok(false)) => self.find(&members, &local_path, absent_disk.is_some()).await,
+            (Ok(()), Ok(false)) => self.locate_and_record(&members, &local_path, absent_disk.is_some()).await,
         };
         let entries = members.iter().filter_map(|member| member.entry.as_ref());
         let file_count = entries.clone().count() as u64;
@@ -364,7 +386,7 @@ impl PartComparison<'_> {
                 }
                 return Ok(());
             }
-            Ok(_) => None,
+            Ok(Some(FileLocation::DifferentFile) | None) => None,
             // The cluster cannot provide this file's data, but the other files can still be compared.
             Err(error) if is_loss(&error) => Some(error),
             Err(error) => return Err(error),
@@ -393,18 +415,19 @@ impl PartComparison<'_> {
             && LocalFile::at(local_path).is_some_and(|local| local.has_size_and_time_of(entry))
     }
 
-    /// Adds the journals to `members`, if its first member may be a database.
+    /// Adds the journals to `members`, if its first member may be a database. Those that the backup has are also added
+    /// to `checked_journals`.
     async fn add_journals(
         &self,
         members: &mut Vec<GroupMember>,
-        journals: &mut HashSet<Bytes>,
+        checked_journals: &mut HashSet<Bytes>,
     ) -> Result<(), SessionError> {
         let may_have_journals = |entry: &Entry| entry.kind == EntryKind::File && databases::may_be_database(entry.size);
         if members[0].entry.as_ref().is_some_and(may_have_journals) {
             for key in FileGroup::Database(members[0].key.clone()).companions().collect::<Vec<_>>() {
                 let entry = self.source.reader.get(&key).await?.filter(|entry| entry.kind == EntryKind::File);
                 if entry.is_some() {
-                    journals.insert(key.clone());
+                    checked_journals.insert(key.clone());
                 }
                 members.push(GroupMember { key, entry });
             }
@@ -412,7 +435,8 @@ impl PartComparison<'_> {
         Ok(())
     }
 
-    /// Returns the ledger key for this version of a file and its journals.
+    /// Returns the ledger key for this version of a file and its journals: a hash of the path and of their entries. So
+    /// another version of the same path does not count as restored.
     fn ledger_key(&self, members: &[GroupMember]) -> ShortHash {
         let GroupMember { key, entry } = &members[0];
         if let Some((plan, entry)) = self.repository.as_ref().zip(entry.as_ref()) {
@@ -422,9 +446,9 @@ impl PartComparison<'_> {
         short_hash(&Vec::from_iter(key.iter().copied().chain([0]).chain(versions)))
     }
 
-    /// Looks for a file in the ledger, at its own path and among the files put aside, and records the result. `members`
-    /// are the file and its SQLite journals. If its disk `is_unmounted`, only the ledger is consulted.
-    async fn find(
+    /// Returns where a file is, or `None` if it was not found. It asks the ledger first. If that does not settle it,
+    /// and the file's disk is mounted, it searches the disk and updates the ledger.
+    async fn locate_and_record(
         &mut self,
         members: &[GroupMember],
         local_path: &Path,
@@ -433,7 +457,9 @@ impl PartComparison<'_> {
         let source = self.source;
         let key = &members[0].key;
         // A forged backup can have paths that lead out of the target. The wave refuses and reports them.
-        if !path::file(key).is_ok_and(|plain| plain == key) || !local_path.starts_with(&source.target.folder) {
+        let is_safe_path =
+            path::file(key).is_ok_and(|plain| plain == key) && local_path.starts_with(&source.target.folder);
+        if !is_safe_path {
             return Ok(None);
         }
 
@@ -446,15 +472,16 @@ impl PartComparison<'_> {
             Some(RepositoryAction::Aside) if recorded == Some(FileLocation::InPlace) => recorded = None,
             _ => {}
         }
-        if is_unmounted || (is_restored(recorded) && !self.rechecks_restored()) {
+        let trusts_ledger = is_restored(recorded) && !self.rechecks_restored();
+        if trusts_ledger || is_unmounted {
             return Ok(recorded);
         }
-        self.find_on_disk(members, ledger_key, recorded).await
+        self.search_disk_and_record(members, ledger_key, recorded).await
     }
 
-    /// Looks for a file first at its own path and then among the files put aside, and records the result in the ledger.
-    /// `recorded` is what the ledger has said so far. The result is `DifferentFile` if only another file was found.
-    async fn find_on_disk(
+    /// Looks for a file first in place and then aside, and records the result in the ledger. `recorded` is the ledger's
+    /// earlier record. The result is `DifferentFile` if only another file was found, and `None` if none was.
+    async fn search_disk_and_record(
         &mut self,
         members: &[GroupMember],
         ledger_key: ShortHash,
@@ -463,27 +490,29 @@ impl PartComparison<'_> {
         let source = self.source;
         let key = &members[0].key;
         let mut found_at = None;
-        let target = if source.is_always_put_aside(key) { None } else { Some(&source.target) };
-        for (destination, location) in [(target, FileLocation::InPlace), (source.aside.as_ref(), FileLocation::Aside)] {
+        let in_place = if source.is_always_put_aside(key) { None } else { Some(&source.target) };
+        let aside = source.aside.as_ref();
+        for (destination, location) in [(in_place, FileLocation::InPlace), (aside, FileLocation::Aside)] {
             let Some(destination) = destination else { continue };
             let was_restored_here = recorded == Some(location);
-            let occupant = self.inspect_location(members, destination, location, recorded).await?;
+            let occupant = self.clear_and_inspect_location(members, destination, location, recorded).await?;
 
             match occupant {
+                // The file is newly found, and may not be durable. The next sync enters it into the ledger.
                 Occupant::Expected if self.needs_syncs() && !was_restored_here => {
                     let paths = members.iter().map(|member| destination.local_path(&member.key)).collect();
                     self.unsynced.push(UnsyncedFile { ledger_key, found_at: location, paths });
                     return Ok(Some(location));
                 }
+                // Another file occupies the path, so try the next location.
                 Occupant::DifferentFile if !was_restored_here => found_at = Some(FileLocation::DifferentFile),
-                // A file that was restored here and differs now has been edited by the user, and still counts as
-                // restored.
+                // The file is here. If it differs, the user has edited it since it was restored.
                 Occupant::Expected | Occupant::DifferentFile => {
                     found_at = Some(location);
                     break;
                 }
-                // The file is due at this free path, so stop searching. Go on only if the path cannot be written, or
-                // if the ledger says that the file was put aside.
+                // A wave would restore the file to a free, writable path, so there is no need to look further. The
+                // exception is a file that was put aside while its path was still occupied.
                 Occupant::Free => {
                     let is_writable =
                         destination.folder.is_dir() && destination.has_no_link_above(&destination.local_path(key));
@@ -499,25 +528,29 @@ impl PartComparison<'_> {
 
     /// Returns what is at a file's path in one `destination`, after deleting any remains of an interrupted or earlier
     /// restore there. `location` says which destination that is.
-    async fn inspect_location(
+    async fn clear_and_inspect_location(
         &self,
         members: &[GroupMember],
         destination: &Destination,
         location: FileLocation,
         recorded: Option<FileLocation>,
     ) -> Result<Occupant, SessionError> {
-        // If the ledger names another location, the file here is known to differ, whatever its size and time.
-        let trusts_times = recorded == Some(location) || (self.trusts_times && recorded.is_none());
+        let trusts_times = match recorded {
+            // If the ledger names another location, the file here has differed, so its size and time prove nothing.
+            Some(recorded_location) => recorded_location == location,
+            None => self.trusts_times,
+        };
         let match_by = if trusts_times { MatchBy::SizeAndTime } else { MatchBy::Contents };
         let occupant = self.source.clear_and_inspect(members, destination, match_by, self.reporter).await?;
-        if occupant == Occupant::DifferentFile && location == FileLocation::InPlace && !is_restored(recorded) {
+        let is_own_path_occupied = occupant == Occupant::DifferentFile && location == FileLocation::InPlace;
+        if is_own_path_occupied && !is_restored(recorded) {
             return Ok(self.allow_replacing_git_index(&members[0].key));
         }
         Ok(occupant)
     }
 
-    /// Lets a wave replace the differing file at a key's own path if it is one that Git rewrites while it only reads,
-    /// such as the index. That is not a change by the user. Returns how the path counts now.
+    /// Git rewrites some files, such as its index, even when it only reads. That is not a change by the user. So if the
+    /// differing file at a key's own path is one of those, this lets a wave replace it, and returns `Free`.
     fn allow_replacing_git_index(&self, key: &Bytes) -> Occupant {
         let local_path = self.source.target.local_path(key);
         if let Some(local) = LocalFile::at(&local_path)

@@ -1,10 +1,13 @@
 //! Lists the other computers that have backed up into a vault, as the candidates for a recovery.
 //!
 //! A computer usually has two devices: its own key, and a guest key for nightly backups. A friend who backs up into the
-//! vault has a guest key too, so a guest's backup may be either. The vault's `ComputerNotes` say which devices belong
-//! to one computer. Without those, as with version 0.4.0, the *setup records* say it: the copies of a computer's
-//! settings in its scheduled backups. These can be forged, which is acceptable only because the user sees the list
-//! before acting on it. This file also builds this computer's own setup record, for a later recovery.
+//! vault has a guest key too. [`BackedUpComputer::all`] learns which devices form one computer from two sources:
+//!
+//! 1. The vault's `ComputerNotes`. Version 0.4.0 wrote none.
+//! 2. The *setup records*, the copies of a computer's settings in its scheduled backups. These can be forged, which is
+//!    acceptable only because the user sees the list before acting on it.
+//!
+//! [`local_setup_record`] builds this computer's own setup record, for a later recovery.
 //!
 //! A *path set* is the list of paths of one backup. A *twin* is a clone of a computer that uses the same device keys.
 
@@ -164,6 +167,7 @@ impl BackedUpComputer {
             signer != original_device && table.vault_states().distrusts(session.vault_id(), signer)
         };
 
+        // Assign the backups to computers, the newest first.
         let mut computers = Vec::<Self>::new();
         for backup in snapshots.iter().rev() {
             let signer = signer_of(backup);
@@ -271,8 +275,8 @@ impl BackedUpComputer {
         devices
     }
 
-    /// Returns whether these are the own key and the nightly key of one computer. If either has a setup record, that
-    /// must name the other's device.
+    /// Returns whether these two list entries are really one computer, listed once for its own key and once for its
+    /// nightly key. If either has a setup record, that must name the other's device.
     fn is_same_computer(&self, other: &Self) -> bool {
         let is_consistent = |computer: &Self, partner: &Self| {
             computer.setup.is_none() || partner.devices.is_subset(&computer.devices_in_setup())
@@ -311,7 +315,7 @@ impl BackedUpComputer {
         computers
     }
 
-    /// Takes over the devices and backups of the same computer's other key, whose last backup is `older`.
+    /// Merges in `older`, the list entry for the same computer's other key, whose last backup is the earlier one.
     fn absorb(&mut self, older: Self) {
         let mut path_sets = [std::mem::take(&mut self.path_sets), older.path_sets].concat();
         path_sets.sort_by_key(|path_set| std::cmp::Reverse(path_set.listed.snapshot.time_ms));

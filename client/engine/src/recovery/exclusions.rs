@@ -45,13 +45,13 @@ pub(super) async fn recent_exclusions<'a>(
         while let Some(difference) = differences.next().await? {
             let key = difference.key;
             let is_inside_found_path = found.iter().any(|outer| path::is_within(&key, &outer.key));
-            // Skip a path that the newer backup still has, that lies in one already found, that is a cache or the
-            // like, or that was deleted.
-            if difference.right.is_some()
-                || is_inside_found_path
-                || is_expendable(&key, b"")
-                || coverage.covers(&key).await?
-            {
+            let is_still_backed_up = difference.right.is_some();
+            // An expendable path is a cache or the like.
+            if is_still_backed_up || is_inside_found_path || is_expendable(&key, b"") {
+                continue;
+            }
+            let was_deleted = coverage.covers(&key).await?;
+            if was_deleted {
                 continue;
             }
             found.push(ExcludedPath { key, last: pair[0] });

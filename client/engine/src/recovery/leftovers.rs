@@ -129,6 +129,7 @@ impl LeftoverCleaner<'_> {
             if !self.is_leftover(&key, &new_files, &mut coverage).await? {
                 continue;
             }
+            // A repository is handled as a whole at its first leftover. That decides about its other leftovers.
             if let Some(repository) = enclosing_repository(&key) {
                 if !repository_decisions.contains_key(&repository) {
                     let decision = self.remove_repository_if_deleted(&repository, &new_files, tally).await?;
@@ -179,7 +180,7 @@ impl LeftoverCleaner<'_> {
         new_files: &NewFiles,
         coverage: &mut Coverage,
     ) -> Result<bool, SessionError> {
-        // On a case-insensitive disk, the old and the new spelling are the same file.
+        // After a rename from `a.jpg` to `A.jpg`, both keys lead to one file on a case-insensitive disk. It must stay.
         let inode = |key: &Bytes| {
             lstat(&self.destination(key).local_path(key)).ok().map(|metadata| (metadata.dev(), metadata.ino()))
         };
@@ -198,9 +199,11 @@ impl LeftoverCleaner<'_> {
     ) -> Result<(), SessionError> {
         let local_path = self.destination(key).local_path(key);
         let Some(local) = LocalFile::at(&local_path) else { return Ok(()) };
-        if self.is_needed_by_database(key).await? || !local.is_identical_to(self.older, old).await? {
+        let must_stay = self.is_needed_by_database(key).await? || !local.is_identical_to(self.older, old).await?;
+        if must_stay {
             return Ok(());
         }
+        // A repository's obsolete files and a moved file are deleted. Any other leftover is put aside.
         let may_delete = enclosing_repository(key).is_some() || self.exists_at_new_path(old, new_files).await?;
         // The user may have written to the file during these checks.
         if !local.is_unchanged_since_found() {
@@ -322,6 +325,7 @@ impl LeftoverCleaner<'_> {
             let database = destination.local_path(database_key).metadata();
             return Ok(database.is_ok_and(|metadata| metadata.is_file() && group.allows_root_size(metadata.len())));
         }
+        // The key is the database. It stays if a journal with data differs from the restored one.
         for journal in Vec::from_iter(group.companions()) {
             if let Some(local) = LocalFile::at(&destination.local_path(&journal))
                 && group.is_significant(&journal, local.metadata.len())

@@ -202,6 +202,7 @@ impl PartSource<'_> {
             self.replaceable_files.add(main_path, &local.metadata);
             return Ok(Occupant::Free);
         }
+        // Any other group is deleted before its download.
         if !self.superseded_backups.is_empty()
             && let Some(entry) = &main_file.entry
         {

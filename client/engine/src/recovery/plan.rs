@@ -6,10 +6,11 @@
 //!
 //! For example, the main backup has `/data/user`, and manual backups have `/data/user/Photos` and `/srv`. `/srv`
 //! becomes a part of its own. If the backup of `Photos` is newer than the main one, it becomes a part too, and its
-//! versions win. If it is older, the main backup *hides* it, so that deleted photos stay deleted.
+//! versions win. If it is older, the main backup *hides* it, so that deleted photos stay deleted. A backup that is over
+//! eight days older than the main one is *abandoned*, and is only mentioned to the user.
 //!
 //! A *note* is a sentence for the user. A *large loss* is a mass deletion or rewrite between two backups, and its
-//! *baseline* is the backup before it.
+//! *baseline* is the backup before it. The entry point is [`RecoveryPlan::for_computer`].
 
 use std::path::Path;
 
@@ -123,6 +124,7 @@ fn is_strictly_below(path: &[u8], folder: &[u8]) -> bool {
 /// Returns a snapshot's paths, without those that lie inside another.
 fn outermost_paths(backup: &PathSetBackup) -> Vec<Vec<u8>> {
     let mut paths = Vec::from_iter(backup.listed.snapshot.paths.iter().map(|path| path.to_vec()));
+    // Compare name by name, so that a folder's contents sort right after it.
     paths.sort_by(|left, right| left.split(|byte| *byte == b'/').cmp(right.split(|byte| *byte == b'/')));
     paths.dedup_by(|path, outer| is_at_or_below(path, outer));
     paths
@@ -146,7 +148,8 @@ async fn erased_folders(
 ) -> Result<Vec<Vec<u8>>, SessionError> {
     let main = computer.main_backup();
     let mut erased_paths = Vec::new();
-    if !computer.path_sets.iter().any(|backup| backup.listed == *main && backup.was_completed) {
+    let was_completed = computer.path_sets.iter().any(|backup| backup.listed == *main && backup.was_completed);
+    if !was_completed {
         return Ok(erased_paths);
     }
     let reader = session.reader(&state.at(&main.snapshot));
@@ -483,7 +486,7 @@ impl RecoveryPlan {
         self.is_partial |= !self.losses.is_empty() && !self.is_chosen;
         let file_count = self.losses.iter().map(|loss| loss.files).fold(0, u64::saturating_add);
         let last_good_snapshot =
-            self.losses.first().and_then(|loss| loss.baseline_id.clone()).filter(|_| !self.is_chosen);
+            if self.is_chosen { None } else { self.losses.first().and_then(|loss| loss.baseline_id.clone()) };
         self.unasked_loss = last_good_snapshot.map(|last_good_snapshot| UnaskedLoss { file_count, last_good_snapshot });
     }
 

@@ -12,7 +12,7 @@
 //!
 //! | policy | used | the local file is |
 //! |---|---|---|
-//! | `Safely` | by default | overwritten if the vault has its contents, and otherwise *moved aside* into a dated folder |
+//! | `Safely` | by default | overwritten if the vault has its contents, else *moved aside* into a dated folder |
 //! | `All` | with the option `overwrite` | overwritten |
 //! | `Only` | with the option `keep` | kept, unless the recovery of a lost computer has listed it |
 
@@ -363,8 +363,8 @@ impl<'a> FileRestorer<'a> {
     /// Returns the path at which another hard link to this file has been restored.
     fn restored_hard_link(&self, entry: &Entry) -> Option<&Path> {
         let (link_path, first_entry) = self.first_link_paths.get(&self.link_group(entry)?)?;
-        let has_same_content = first_entry.identity() == entry.identity();
-        has_same_content.then_some(link_path)
+        let is_same_entry = first_entry.identity() == entry.identity();
+        is_same_entry.then_some(link_path)
     }
 
     /// Brings an entry into place: as a hard link if another of its names has been restored, and otherwise on its own.

@@ -115,13 +115,15 @@ impl Walk<'_> {
             return None;
         }
         // A walk with `only_folders` skips all files, though only after the patterns have seen their names.
-        if !matches_pattern && !is_dir && (self.only_folders || filter.is_too_large(read_path, name)) {
+        let is_unmatched_file = !matches_pattern && !is_dir;
+        if is_unmatched_file && (self.only_folders || filter.is_too_large(read_path, name)) {
             return None;
         }
 
         // A well-known path, such as the trash, is excluded too. So is everything in an excluded folder. Naming a path
         // overrides these exclusions.
         let well_known_kind = filter.excluded_kind(&child.path, &child.key);
+        // The child has inherited this flag from its folder, and gets its own value below.
         let is_in_excluded_folder = child.is_excluded_ancestor;
         let has_reason_to_exclude = matches_pattern || is_in_excluded_folder || well_known_kind.is_some();
         let is_excluded = has_reason_to_exclude && !filter.nested_named_paths.contains(&child.path);
