@@ -61,23 +61,23 @@ pub(crate) async fn keep_saving_running_time(vaults: Arc<Vaults>, mut stop: watc
     let mut views = vaults.membership.watch();
     let mut next_tick = Instant::now() + RUNNING_TIME_INTERVAL;
     let mut schedule = SaveSchedule { saved_at: Instant::now(), saved_log_bytes: 0 };
-    // After reacting to being declared lost, the task waits for the next tick, so that a failing disk causes no busy
-    // loop.
-    let mut reacts_to_loss = true;
+    // The task wakes early at most once between two ticks. If the new record cannot be written, the node stays declared
+    // lost, which would otherwise cause a busy loop.
+    let mut may_wake_early = true;
     loop {
         let declared_lost = async { views.wait_for(|view| is_declared_lost(view)).await.is_ok() };
         let is_lost = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            is_lost = declared_lost, if reacts_to_loss => is_lost,
+            is_lost = declared_lost, if may_wake_early => is_lost,
             () = sleep_until(next_tick) => false,
         };
         if is_lost {
             tracing::warn!("this node was declared lost: announcing that it is back");
-            reacts_to_loss = false;
+            may_wake_early = false;
         } else {
             next_tick = Instant::now() + RUNNING_TIME_INTERVAL;
-            reacts_to_loss = true;
+            may_wake_early = true;
         }
 
         let must_save = schedule.claim_due_save(&vaults);

@@ -313,6 +313,7 @@ impl Settings {
         let relay_budget = self.relay_budget.or(self.limit_upload.map(|_| ByteSize(1_000_000)));
         let merged = Self { relay_budget, ..self }.layered_over(Self::defaults());
 
+        // Every setting that is checked with `missing` has a default, so that error cannot occur in practice.
         let missing = |key| ConfigError::Invalid { key, reason: "is not set".into() };
         let checked_time = |key, span: Option<Span>, min: Duration| match span {
             None => Err(missing(key)),

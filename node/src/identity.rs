@@ -200,7 +200,7 @@ pub(crate) fn prepare_node_key(folder: &Path, rng: &mut impl rand::Rng) -> Resul
     if let Some(cert) = read_certificate(folder)? {
         return Err(IdentityError::Taken { folder: folder.into(), cluster: cert.cluster() });
     }
-    refuse_inside(folder)?;
+    refuse_nested_folder(folder)?;
     fs::create_dir_all(folder).map_err(|source| IdentityError::Io { path: folder.into(), source })?;
     let path = folder.join(NODE_KEY);
     if let Some(key) = read_key(&path)? {
@@ -212,12 +212,14 @@ pub(crate) fn prepare_node_key(folder: &Path, rng: &mut impl rand::Rng) -> Resul
 }
 
 /// Refuses nested data folders: the inner node's data would be counted, moved and deleted with the outer one's.
-fn refuse_inside(folder: &Path) -> Result<(), IdentityError> {
+fn refuse_nested_folder(folder: &Path) -> Result<(), IdentityError> {
     // The folder and its parents may not exist yet. Resolve links and `..` in the part that does.
     let absolute = std::path::absolute(folder).map_err(|source| IdentityError::Io { path: folder.into(), source })?;
     let existing = absolute.ancestors().find_map(|ancestor| Some((ancestor, ancestor.canonicalize().ok()?)));
     let Some((ancestor, real)) = existing else { return Ok(()) };
-    let parent = if ancestor == absolute { real.parent() } else { Some(real.as_path()) };
+    // Look for a node's key in every folder above `folder`. `folder` itself may have one from an interrupted attempt.
+    let folder_exists = ancestor == absolute;
+    let parent = if folder_exists { real.parent() } else { Some(real.as_path()) };
     let outer = parent.into_iter().flat_map(Path::ancestors).find(|outer| outer.join(NODE_KEY).exists());
     match outer {
         Some(outer) => Err(IdentityError::Inside { folder: folder.into(), outer: outer.into() }),
@@ -250,8 +252,8 @@ pub fn found(
     };
     let node = NodeId::from(key.public());
     let zone = zone.map_or_else(|| default_zone(node), str::to_string);
-    // The 0 means that the founder's capacity has no limit.
-    let cert = MemberCert::issue(&cluster_key, node, &zone, 0, now_ms);
+    let unlimited_capacity = 0;
+    let cert = MemberCert::issue(&cluster_key, node, &zone, unlimited_capacity, now_ms);
     save_certificate(folder, &cert)?;
     Ok((cluster_key, cert))
 }

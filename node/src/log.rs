@@ -89,7 +89,8 @@ pub(crate) fn filter(text: &str) -> Result<String, String> {
         None => level(directive).unwrap_or(directive).into(),
     };
     let mut directives: Vec<String> = strip_blanks_and_quotes(text).split(',').map(trimmed).map(normalise).collect();
-    if directives.iter().any(|word| may_be_typo(word)) && directives.iter().all(|word| level(word).is_none()) {
+    let has_default_level = directives.iter().any(|word| level(word).is_some());
+    if !has_default_level && directives.iter().any(|word| may_be_typo(word)) {
         directives.push("info".into());
     }
     let filter = directives.join(",");

@@ -34,7 +34,8 @@ const REQUEST_BUCKETS: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1
 /// Repair time buckets in seconds, up to three days.
 const REPAIR_BUCKETS: [f64; 10] = [1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3600.0, 14_400.0, 86_400.0, 259_200.0];
 
-/// The codes of calls that failed for a reason on this node. A caller's mistake, or a shard that is elsewhere, is none.
+/// The codes of calls that failed for a reason on this node. A caller's mistake or a shard that is elsewhere does
+/// not count.
 const FAILURE_CODES: [Code; 4] = [Code::Corrupt, Code::Full, Code::Overloaded, Code::Internal];
 
 /// A metric's metadata, used to check that dashboards query only metrics that exist.
@@ -188,12 +189,12 @@ pub struct Metrics {
     /// How far the clock is ahead of other members' clocks; 0 while too few have reported theirs.
     pub(crate) clock_offset_seconds: Gauge,
     clock_seconds: Gauge,
-    last: Mutex<Last>,
+    last_finished: Mutex<LastFinished>,
 }
 
 /// The uptime at which the survey and each loop last finished.
 #[derive(Debug, Default)]
-struct Last {
+struct LastFinished {
     survey: Duration,
     loops: BTreeMap<Loop, Duration>,
 }
@@ -287,7 +288,7 @@ impl Metrics {
             requests: r.counter_vec("requests_total", "Calls answered, by their outcome", &["call", "code"])?,
             request_seconds: r.histograms("request_duration_seconds", "Time to answer a call", &REQUEST_BUCKETS)?,
             loop_runs: r.counter_vec("loop_runs_total", "Rounds of a background loop", &["loop"])?,
-            loop_age_seconds: r.age_vec("loop_age_seconds", "Time since a background loop last finished a round")?,
+            loop_age_seconds: r.loop_gauge("loop_age_seconds", "Time since a background loop last finished a round")?,
             loop_seconds: r.loop_histogram("loop_duration_seconds", "Time that a round of a background loop took")?,
             survey_age_seconds: r.float("survey_age_seconds", "Time since all stripes were last surveyed")?,
             uptime_seconds: r.float("uptime_seconds", "Time since the node started")?,
@@ -300,7 +301,7 @@ impl Metrics {
             )?,
             clock_seconds: r.float("clock_seconds", "The node's clock, in seconds since 1970")?,
             failed_requests: AtomicU64::new(0),
-            last: Mutex::default(),
+            last_finished: Mutex::default(),
             descriptions: Vec::new(),
             // This registry and the descriptions are placeholders. The registrar's own replace them below.
             registry: Registry::new(),
@@ -334,25 +335,25 @@ impl Metrics {
     pub(crate) fn loop_started(&self, which: Loop, uptime: Duration) {
         // Asking for the series creates it at zero.
         self.loop_runs.with_label_values(&[which.text()]);
-        self.last.lock().loops.insert(which, uptime);
+        self.last_finished.lock().loops.insert(which, uptime);
     }
 
     /// Records a round of a loop that took `took` and ended at `uptime`.
     pub fn loop_ran(&self, which: Loop, took: Duration, uptime: Duration) {
         self.loop_runs.with_label_values(&[which.text()]).inc();
         self.loop_seconds.with_label_values(&[which.text()]).observe(took.as_secs_f64());
-        self.last.lock().loops.insert(which, uptime);
+        self.last_finished.lock().loops.insert(which, uptime);
     }
 
     /// Records that a survey of all stripes ended at `uptime`.
     pub(crate) fn surveyed(&self, uptime: Duration) {
-        self.last.lock().survey = uptime;
+        self.last_finished.lock().survey = uptime;
     }
 
     /// Renders all metrics in Prometheus' text format. `since_epoch` is the node's wall clock.
     pub fn text(&self, uptime: Duration, since_epoch: Duration) -> String {
         {
-            let last = self.last.lock();
+            let last = self.last_finished.lock();
             self.survey_age_seconds.set(uptime.saturating_sub(last.survey).as_secs_f64());
             for (which, at) in &last.loops {
                 let age = uptime.saturating_sub(*at).as_secs_f64();
@@ -413,18 +414,18 @@ struct Registrar {
 }
 
 impl Registrar {
-    /// Registers a metric and records its description. `closed` has the labels whose values are all known, each with
-    /// those values.
+    /// Registers a metric and records its description. `known_values` has the labels whose values are all known,
+    /// each with those values.
     fn add<C: Collector + Clone + 'static>(
         &mut self,
         kind: Kind,
         collector: C,
-        closed: &[(&str, Vec<String>)],
+        known_values: &[(&str, Vec<String>)],
     ) -> Result<C, prometheus::Error> {
         for desc in collector.desc() {
             let mut labels: BTreeMap<String, Vec<String>> =
                 desc.variable_labels.iter().map(|label| (label.clone(), Vec::new())).collect();
-            labels.extend(closed.iter().map(|(label, values)| (label.to_string(), values.clone())));
+            labels.extend(known_values.iter().map(|(label, values)| (label.to_string(), values.clone())));
             let name = desc.fq_name.clone();
             let help = desc.help.clone();
             self.descriptions.push(Description { name, help, kind, labels });
@@ -445,7 +446,7 @@ impl Registrar {
     }
 
     /// Returns a label's name and all its values.
-    fn closed<L: Label>() -> (&'static str, Vec<String>) {
+    fn label_values<L: Label>() -> (&'static str, Vec<String>) {
         (L::NAME, L::ALL.iter().map(|value| value.text().to_string()).collect())
     }
 
@@ -469,13 +470,13 @@ impl Registrar {
     /// Creates one gauge for each value of the label `L`. `counters` and `histograms` do the same for their kinds.
     fn gauges<L: Label>(&mut self, name: &str, help: &str) -> Result<Family<L, IntGauge>, prometheus::Error> {
         let vec = IntGaugeVec::new(opts(name, help), &[L::NAME])?;
-        let vec = self.add(Kind::Gauge, vec, &[Self::closed::<L>()])?;
+        let vec = self.add(Kind::Gauge, vec, &[Self::label_values::<L>()])?;
         Family::new(|value| vec.get_metric_with_label_values(&[value]))
     }
 
     fn counters<L: Label>(&mut self, name: &str, help: &str) -> Result<Family<L, IntCounter>, prometheus::Error> {
         let vec = IntCounterVec::new(opts(name, help), &[L::NAME])?;
-        let vec = self.add(Kind::Counter, vec, &[Self::closed::<L>()])?;
+        let vec = self.add(Kind::Counter, vec, &[Self::label_values::<L>()])?;
         Family::new(|value| vec.get_metric_with_label_values(&[value]))
     }
 
@@ -486,28 +487,28 @@ impl Registrar {
         buckets: &[f64],
     ) -> Result<Family<L, Histogram>, prometheus::Error> {
         let vec = HistogramVec::new(histogram_opts(name, help, buckets), &[L::NAME])?;
-        let vec = self.add(Kind::Histogram, vec, &[Self::closed::<L>()])?;
+        let vec = self.add(Kind::Histogram, vec, &[Self::label_values::<L>()])?;
         Family::new(|value| vec.get_metric_with_label_values(&[value]))
     }
 
     /// Creates counters whose series appear on first use. The description lists the values of the labels `call` and
     /// `loop`, if they are among the `labels`.
     fn counter_vec(&mut self, name: &str, help: &str, labels: &[&str]) -> Result<IntCounterVec, prometheus::Error> {
-        let closed = [Self::closed::<Call>(), Self::closed::<Loop>()];
-        let closed: Vec<_> = closed.into_iter().filter(|(label, _)| labels.contains(label)).collect();
-        self.add(Kind::Counter, IntCounterVec::new(opts(name, help), labels)?, &closed)
+        let candidates = [Self::label_values::<Call>(), Self::label_values::<Loop>()];
+        let known_values: Vec<_> = candidates.into_iter().filter(|(label, _)| labels.contains(label)).collect();
+        self.add(Kind::Counter, IntCounterVec::new(opts(name, help), labels)?, &known_values)
     }
 
     /// Creates floating-point gauges with the label `loop`, whose series appear on first use.
-    fn age_vec(&mut self, name: &str, help: &str) -> Result<GaugeVec, prometheus::Error> {
+    fn loop_gauge(&mut self, name: &str, help: &str) -> Result<GaugeVec, prometheus::Error> {
         let vec = GaugeVec::new(opts(name, help), &[Loop::NAME])?;
-        self.add(Kind::Gauge, vec, &[Self::closed::<Loop>()])
+        self.add(Kind::Gauge, vec, &[Self::label_values::<Loop>()])
     }
 
     /// Creates histograms with the label `loop`, whose series appear on first use.
     fn loop_histogram(&mut self, name: &str, help: &str) -> Result<HistogramVec, prometheus::Error> {
         let vec = HistogramVec::new(histogram_opts(name, help, &REPAIR_BUCKETS), &[Loop::NAME])?;
-        self.add(Kind::Histogram, vec, &[Self::closed::<Loop>()])
+        self.add(Kind::Histogram, vec, &[Self::label_values::<Loop>()])
     }
 }
 

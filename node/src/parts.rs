@@ -49,7 +49,8 @@ pub(crate) fn log_store() -> OpenStore {
         }
         let disk = FolderDisk::open(&path)?;
         let space = disk.space()?;
-        // Space that the store already uses counts towards the default capacity.
+        // Space that the store already uses counts towards the default capacity. A configured capacity does not depend
+        // on it, so no folder is measured then.
         let folders = data_dirs::listed(&path)?.into_iter().chain([path.clone()]).filter(|_| config.capacity.is_none());
         let used = folders.map(|folder| used_bytes(&folder)).sum::<std::io::Result<u64>>()?;
         let capacity = config.capacity_on(space.free, used);
@@ -73,7 +74,8 @@ pub const FILES_OF_A_PAST_RUN: [&str; 6] = [RUNNING_TIME_FILE, LISTENING_FILE, "
 /// Fails if the node has run before and its store is missing. Most likely the disk is not mounted, and a new store
 /// would make peers rebuild all its shards onto the disk under the mount point.
 fn refuse_lost_store(data: &Path, store: &Path) -> std::io::Result<()> {
-    if has_store(store)? || !FILES_OF_A_PAST_RUN.iter().any(|name| data.join(name).exists()) {
+    let has_run_before = || FILES_OF_A_PAST_RUN.iter().any(|name| data.join(name).exists());
+    if has_store(store)? || !has_run_before() {
         return Ok(());
     }
     Err(std::io::Error::new(
@@ -109,6 +111,7 @@ pub fn random_store_id() -> std::io::Result<StoreId> {
     Ok(StoreId(fresh))
 }
 
+/// Returns the total size of the files in `folder`, without its subfolders.
 fn used_bytes(folder: &Path) -> std::io::Result<u64> {
     let files = std::fs::read_dir(folder)?.map(|entry| {
         let entry = entry?.metadata()?;

@@ -111,6 +111,7 @@ impl Service for NodeService {
                 // A range is extended to whole blocks at both ends.
                 asked.saturating_add(2 * BLOCK_LEN).min(DATA_LIMIT)
             }
+            // A length of 0 asks for the whole shard.
             request::Kind::GetShard(call) | request::Kind::GetGivenShard(call) => {
                 self.0.upgrade().map_or(0, |rpc| whole_shard_len(&rpc, call))
             }
@@ -295,7 +296,8 @@ async fn exchange_heads(
     call: &wire::ExchangeHeads,
 ) -> Result<wire::HeadsReply, wire::Error> {
     let reply = rpc.vaults.heads.exchange(caller, call).await?;
-    if reply.heads.iter().any(|head| !call.heads.contains(head)) {
+    let caller_lacks_heads = reply.heads.iter().any(|head| !call.heads.contains(head));
+    if caller_lacks_heads {
         replicate::send_list_ahead(&rpc.inventory_sync, caller, wire::id("vault", &call.vault)?).await;
     }
     Ok(reply)

@@ -58,7 +58,8 @@ impl Throttle {
 
     /// Waits until `bytes` of local work fit into the background budget.
     pub(crate) async fn pace(&self, bytes: usize) {
-        self.charge(bytes, false).await;
+        let urgent = false;
+        self.charge(bytes, urgent).await;
     }
 
     /// Waits until the node is not paused, and a transfer of `bytes` fits into the background budget.
@@ -98,7 +99,9 @@ impl Throttle {
             return false;
         }
         let Ok(until_ms) = text.trim().parse::<u64>() else { return false };
-        (1..=LONGEST_PAUSE_MS).contains(&until_ms.saturating_sub(self.ctx.now_ms()))
+        let remaining_ms = until_ms.saturating_sub(self.ctx.now_ms());
+        // A pause that ends too far ahead is ignored, not shortened.
+        (1..=LONGEST_PAUSE_MS).contains(&remaining_ms)
     }
 
     /// Returns a counter that grows whenever a transfer waits for a pause. Repair discards such speed measurements.

@@ -58,12 +58,13 @@ impl AdminClient {
         // For a wildcard address use 127.0.0.1: `[::]` serves IPv4 too, and `::1` disappears if IPv6 is switched off
         // while the node runs.
         let ip = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
-        let local: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        // The client's own socket must be of the same address family.
+        let bind_ip: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
 
         let node = cert.node();
         let cluster = cert.cluster();
         let gate = Arc::new(OperatorGate { cert });
-        let endpoint = Endpoint::bind(SocketAddr::new(local, 0), &key, gate, EndpointLimits::client())?;
+        let endpoint = Endpoint::bind(SocketAddr::new(bind_ip, 0), &key, gate, EndpointLimits::client())?;
         let peer = Peer { key: node.into(), addresses: vec![SocketAddr::new(ip, address.port())] };
         Ok(Self { endpoint, peer, cluster, key_prompt: None, data: data.into(), key_seed: Default::default() })
     }
@@ -110,6 +111,7 @@ impl AdminClient {
         let mut table = MemberTable::new(self.cluster);
         let mut sync = TableRequester::new(None);
         loop {
+            // Each request says which entries `table` already has, and the node sends a page of the others.
             let digest = table.digest();
             let call = request::Kind::Members(sync.next_request(digest, table.exchange().entry_hashes(&digest)));
             let reply::Kind::Members(reply) = self.call(call).await? else {

@@ -54,8 +54,8 @@ impl ConfigFileEdit {
 
         let (mut text, saved) = if existing_file.is_some() { config::read(&path)? } else { Default::default() };
         let saved = Table::try_from(saved)?;
-        // Keep only the values that differ from the saved ones, or that the file lacks. The zone is an exception: it is
-        // stored in the certificate, so it is written to the file only to replace a different value.
+        // Keep the values that differ from the saved ones, and those that the file lacks. A missing zone is not added,
+        // because the node's certificate already has it.
         given.retain(|key, value| saved.get(key).map_or(key != "zone", |saved| saved != value));
         if given.is_empty() {
             return Ok(None);
@@ -66,10 +66,13 @@ impl ConfigFileEdit {
         let may_change = |existing_file: &Metadata| {
             existing_file.is_file() && !existing_file.permissions().readonly() && os::may_write(&path)
         };
-        if !existing_file.as_ref().is_none_or(may_change) {
+        let is_writable = existing_file.as_ref().is_none_or(may_change);
+        if !is_writable {
             return Err(AdminError::ConfigReadOnly { flags, path });
         }
-        if sources.config.as_ref().is_some_and(|named| fs::canonicalize(named).ok() != fs::canonicalize(&path).ok()) {
+        let uses_other_file =
+            sources.config.as_ref().is_some_and(|named| fs::canonicalize(named).ok() != fs::canonicalize(&path).ok());
+        if uses_other_file {
             eprintln!("warning: {file} keeps {flags}, but a node that runs with --config does not read that file");
         }
 

@@ -5,8 +5,8 @@
 //! in that folder. The store's module `data_dirs` manages those directories. The node uses the new disks from its next
 //! start.
 //!
-//! Unless the shards are to move, every disk that takes them today goes on doing so. A disk that takes none, such as
-//! that of a data folder whose node was set up on another disk, stays unused.
+//! The store's *own folder* is the one in the data folder. It may take new segments too. Adding a disk does not change
+//! whether it does, except that it stops if the shards are to move, or if the new directory is on the same disk.
 
 #[cfg(test)]
 mod tests;
@@ -41,9 +41,10 @@ pub fn add_disks(data_folder: &Path, disk_paths: &[PathBuf], options: AddOptions
     let keeps_own_folder = !options.move_shards
         && data_dirs::is_own_folder_in_use(&store_folder)?
         && !disk_paths.iter().any(|disk_path| os::is_same_disk(disk_path, &store_folder));
-    let is_change = !options.dry_run && !disk_paths.is_empty();
-    // Mark the folder before the first disk is listed, so that a crash in between does not idle it.
-    if is_change && keeps_own_folder {
+    let applies_changes = !options.dry_run && !disk_paths.is_empty();
+    // Once any other disk is listed, the own folder takes segments only if it is marked for that. So mark it first, or
+    // a crash in between would leave it unused.
+    if applies_changes && keeps_own_folder {
         data_dirs::keep_using_own_folder(&store_folder)?;
         owner::hand_over(&store_folder);
     }
@@ -62,7 +63,7 @@ pub fn add_disks(data_folder: &Path, disk_paths: &[PathBuf], options: AddOptions
         segment_dirs.push(new_dir);
     }
 
-    if is_change && !keeps_own_folder {
+    if applies_changes && !keeps_own_folder {
         data_dirs::stop_using_own_folder(&store_folder)?;
     }
     if !options.dry_run

@@ -126,6 +126,7 @@ async fn collect_warnings(client: &AdminClient, terms: &InviteTerms, token: &str
     let table = client.members().await.ok();
 
     let mut warnings = Vec::new();
+    // A short token also lists other nodes' addresses, so it can work even if this node is behind NAT.
     let mut has_public_entry_node = false;
     let address_warning = if terms.scope == InviteScope::Both {
         if let Some(table) = &table {
@@ -143,6 +144,7 @@ async fn collect_warnings(client: &AdminClient, terms: &InviteTerms, token: &str
         warnings.extend(absent_node_note(table, &status, &terms.name));
     }
 
+    // The general warning about NAT is given only if there is no specific one about the token's addresses.
     let is_behind_nat = status.reach.as_ref().is_some_and(|reach| reach.way().is_behind_nat());
     if let Some(warning) = address_warning {
         warnings.push(warning);

@@ -60,7 +60,8 @@ pub async fn lock(folder: &Path, seed: [u8; 32]) -> Result<(), AdminError> {
 /// Lets the node govern the cluster again, with the `seed` from the recovery phrase.
 ///
 /// - A stopped node gets the key saved on its disk. The result is that node's certificate.
-/// - A running node that lacks the key ends up as if its key had been locked. The result is `None`.
+/// - A running node that lacks the key does not get it. It becomes a delegate, and later commands ask for the recovery
+///   phrase, as if its key had been locked. The result is `None`.
 pub async fn restore(folder: &Path, seed: [u8; 32]) -> Result<Option<MemberCert>, AdminError> {
     let error = match identity::restore_cluster_key(folder, &seed) {
         Ok(cert) => return Ok(Some(cert)),

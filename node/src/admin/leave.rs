@@ -80,6 +80,7 @@ fn progress_message(status: &wire::StatusReply) -> String {
 
 /// Suggests why no shard has moved for `STALL_WARNING_INTERVAL`.
 fn stall_message(status: &wire::StatusReply) -> String {
+    // `up` includes this node.
     let reached = status.up.len().saturating_sub(1);
     let minutes = STALL_WARNING_INTERVAL.as_secs() / 60;
     match (status.shards, reached) {

@@ -89,14 +89,14 @@ impl NodeSelector {
         }
     }
 
-    /// Returns the only node in `table` with this name or prefix. A name matches departed nodes only if it matches no
-    /// current one. `is_up` only serves to describe the candidates if there are several.
+    /// Returns the only node in `table` with this name or id prefix. For a name, current nodes take precedence: nodes
+    /// that have departed count only if no current one has that name. `is_up` is used only in the error message.
     pub fn find(&self, table: &MemberTable, is_up: impl Fn(&NodeId) -> bool) -> Result<NodeId, NodeSelectorError> {
         let is_named = |node: &NodeId| self.is_name_of(table, node);
         // Nodes that were voted lost still count as current, because they may come back.
-        let named: Vec<NodeId> = table.members_including_voted_lost().filter(is_named).collect();
+        let current_matches: Vec<NodeId> = table.members_including_voted_lost().filter(is_named).collect();
         let matches_node = |node: NodeId| {
-            let by_name = if named.is_empty() { is_named(&node) } else { named.contains(&node) };
+            let by_name = if current_matches.is_empty() { is_named(&node) } else { current_matches.contains(&node) };
             by_name || self.is_prefix_of(node)
         };
         let mut found = table.records().filter(|record| matches_node(record.node()));
@@ -126,7 +126,7 @@ impl NodeSelector {
         let absent = Vec::from_iter(named.iter().filter(|node| !is_up(node)));
         // A name that is also the start of some node's id stays ambiguous.
         let is_id_prefix = table.records().any(|record| self.is_prefix_of(record.node()));
-        // Namesakes in different zones are different machines, and the user may mean the one that is up.
+        // Nodes with the same name in different zones are unrelated, and the user may mean the one that is up.
         let is_replaced = |old: &NodeId| named.iter().all(|new| new == old || table.names().may_replace(new, old));
         match absent[..] {
             [node] if !is_id_prefix && is_replaced(node) => Ok(*node),

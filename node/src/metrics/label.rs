@@ -20,6 +20,7 @@ pub trait Label: Copy + 'static {
     fn position(self) -> usize;
 }
 
+/// For each `Enum = "label" { Variant = "value", … }`, defines that enum and implements `Label` for it.
 macro_rules! labels {
     ($($(#[$doc:meta])* $name:ident = $label:literal { $($(#[$value_doc:meta])* $value:ident = $text:literal,)+ })+) => {$(
         $(#[$doc])*

@@ -46,8 +46,8 @@ pub struct VaultWatch {
 /// What this node has observed and reported about one vault.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct WatchState {
-    /// The commit counter of each writer, from the heads' version vectors. Neither a device's clock nor a replica that
-    /// lags can fake progress here.
+    /// The number of commits of each writing device, from the heads' version vectors. Unlike a timestamp, these grow
+    /// only by a real commit, whatever a device's clock says or however far a replica lags.
     counters: BTreeMap<u64, u64>,
     /// When one of them last grew, by this node's clock.
     changed_ms: u64,
@@ -57,7 +57,8 @@ struct WatchState {
 }
 
 impl WatchState {
-    /// Applies the current commit counters. Returns whether the vault is active, and the channels to notify of that.
+    /// Applies the current commit counters. Returns whether the vault is *active*, which means that it has written
+    /// within `watch.after_ms`, and the channels that must be notified now.
     fn update(
         &mut self,
         counters: BTreeMap<u64, u64>,
@@ -65,8 +66,9 @@ impl WatchState {
         now_ms: u64,
     ) -> (bool, Vec<NotificationChannel>) {
         let has_written = counters.iter().any(|(writer, count)| self.counters.get(writer) < Some(count));
-        // Restart the timer after a write, at the first check, and if the clock was set back.
-        if has_written || !(1..=now_ms).contains(&self.changed_ms) {
+        let is_first_check = self.changed_ms == 0;
+        let was_clock_set_back = self.changed_ms > now_ms;
+        if has_written || is_first_check || was_clock_set_back {
             self.counters = counters;
             self.changed_ms = now_ms;
         }
@@ -94,6 +96,7 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     }
 }
 
+/// Periodically checks all watched vaults, and saves their states if those have changed.
 async fn keep_watching(vaults: &Arc<Vaults>) {
     let folder = &vaults.ctx.identity.folder;
     let mut checked_ms = 0_u64;
@@ -138,6 +141,7 @@ async fn check_vault(vaults: &Arc<Vaults>, vault: VaultId, watch: &VaultWatch, s
     let answers = head_reads::ask_replicas(vaults, &view, vault).await;
     let could_miss_commit = replicas.members().count() - answers.len() >= replicas.quorum();
     let heads = BTreeSet::from_iter(answers.into_iter().flat_map(|answer| answer.heads));
+    // Take each writer's highest counter over all heads.
     let mut counters = BTreeMap::<u64, u64>::new();
     for head in heads.into_iter().filter_map(|head| SignedHead::decode(head).ok()).filter(|it| it.vault() == vault) {
         for (writer, count) in head.vector.entries() {

@@ -95,7 +95,8 @@ impl Monitor {
         let mut progress = self.repair.progress.subscribe();
         let last_progress = progress.borrow().clone();
         let survey = async {
-            if last_progress.is_some_and(|last_progress| !self.is_survey_outdated(&last_progress)) {
+            let is_current = last_progress.is_some_and(|last_progress| !self.is_survey_outdated(&last_progress));
+            if is_current {
                 return;
             }
             self.repair.alerts.survey_wanted.notify_one();
@@ -246,9 +247,11 @@ impl Monitor {
         });
     }
 
-    /// Returns the old copies of moved shards whose space cannot be used yet, if there are any.
+    /// Returns the total of the *old copies*, if there are any: shards that have moved to another node, but are kept
+    /// here for a while as a precaution. Some are still live, and some are in the trash.
     fn old_copies(&self) -> Option<wire::OldCopies> {
         let mut copies = *self.repair.live_old_copies.lock();
+        // The `wait` of some copies begins only once a new node is vetted, so add the time until then.
         if copies.awaits_vetting {
             copies.wait += *self.membership.vetting_left.lock();
         }

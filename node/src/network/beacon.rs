@@ -42,6 +42,7 @@ pub(crate) async fn run(beacon: Beacon, mut rng: StdRng, mut stop: watch::Receiv
     if !beacon.endpoint.local_address().ip().is_unspecified() {
         return;
     }
+    // Each pass announces a new tag. After a failure, it waits out the tag's lifetime before the next attempt.
     loop {
         let announcing = async {
             if let Err(error) = announce(&beacon, rng.next_u64()).await {
@@ -72,23 +73,23 @@ impl Drop for Responder {
 async fn announce(beacon: &Beacon, salt: u64) -> Result<(), mdns_sd::Error> {
     let cluster = beacon.membership.view().table.cluster();
     let listening = beacon.endpoint.local_address();
-    let own = tag(cluster, salt);
+    let own_tag = tag(cluster, salt);
     let responder = Responder(ServiceDaemon::new()?);
     responder.0.disable_interface(vec![IfKind::LoopbackV4, IfKind::LoopbackV6])?;
     if listening.is_ipv4() {
         responder.0.disable_interface(IfKind::IPv6)?;
     }
-    let service = ServiceInfo::new(SERVICE, &own, &format!("{own}.local."), (), listening.port(), None)?;
+    let service = ServiceInfo::new(SERVICE, &own_tag, &format!("{own_tag}.local."), (), listening.port(), None)?;
     responder.0.register(service.enable_addr_auto())?;
     let events = responder.0.browse(SERVICE)?;
     while let Ok(event) = events.recv_async().await {
         if let ServiceEvent::ServiceResolved(other) = event
-            && !other.fullname.starts_with(&own)
+            && !other.fullname.starts_with(&own_tag)
             && is_tagged(cluster, &other.fullname)
         {
             let own_ipv6 = own_address(IpFamily::V6);
-            let near = other.addresses.iter().map(ScopedIp::to_ip_addr).filter(|ip| is_local(*ip, own_ipv6));
-            follow(beacon, near.take(ADDRESS_LIMIT).map(|ip| (ip, other.port).into()).collect()).await;
+            let local_ips = other.addresses.iter().map(ScopedIp::to_ip_addr).filter(|ip| is_local(*ip, own_ipv6));
+            follow(beacon, local_ips.take(ADDRESS_LIMIT).map(|ip| (ip, other.port).into()).collect()).await;
         }
     }
     Ok(())
@@ -97,8 +98,8 @@ async fn announce(beacon: &Beacon, salt: u64) -> Result<(), mdns_sd::Error> {
 /// Exchanges member tables with the node at these addresses, unless it is known to be up there.
 async fn follow(beacon: &Beacon, addresses: Vec<SocketAddr>) {
     let view = beacon.membership.view();
-    let mut known = view.others_up().filter_map(|node| view.peer(&node)).flat_map(|peer| peer.addresses);
-    if addresses.is_empty() || known.any(|address| addresses.contains(&address)) {
+    let mut known_addresses = view.others_up().filter_map(|node| view.peer(&node)).flat_map(|peer| peer.addresses);
+    if addresses.is_empty() || known_addresses.any(|address| addresses.contains(&address)) {
         return;
     }
     match exchange::exchange_at_addresses(&beacon.membership, &beacon.swim, &beacon.endpoint, &addresses).await {
@@ -114,6 +115,7 @@ fn tag(cluster: ClusterId, salt: u64) -> String {
     format!("{salt:016x}{}", &blake3::keyed_hash(&key, &salt.to_le_bytes()).to_hex()[..16])
 }
 
+/// Returns whether a service's name begins with a tag of this cluster.
 fn is_tagged(cluster: ClusterId, name: &str) -> bool {
     let salt = name.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok());
     salt.is_some_and(|salt| name.starts_with(&tag(cluster, salt)))

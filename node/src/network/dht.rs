@@ -152,8 +152,8 @@ async fn keep_announcing(network: &Network) {
         let view = network.membership.view();
         let Some(announcement) = Announcement::current(network, &view) else { continue };
 
-        // A node behind a router cannot see its address change. It only notices that no peer from outside is connected,
-        // and then announces more often.
+        // Announce more often after a failure, and while no peer from outside is connected. For a node behind a router,
+        // the latter is the only sign that its public address may have changed.
         let interval = if has_last_attempt_failed || !has_peer_outside_lan(network, &view) {
             backoff.peek()
         } else {
@@ -178,6 +178,7 @@ async fn keep_announcing(network: &Network) {
         }
         has_last_attempt_failed = result.is_err();
         last_attempt = Some((Instant::now(), announcement));
+        // Lengthen the interval that `peek` returns.
         backoff.next_delay();
     }
 }

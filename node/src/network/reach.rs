@@ -98,8 +98,8 @@ fn update_relay_metrics(network: &Network) {
 fn peers_to_keep_connected(network: &Network, view: &View) -> Vec<Peer> {
     let mut nodes: Vec<NodeId> = rendezvous_nodes(view).collect();
     let rendezvous_nodes_up = nodes.iter().filter(|node| view.is_up(node)).count();
-    // Without a rendezvous node, a node behind NAT may be unable to remake a connection that ends, so it keeps them
-    // open.
+    // Without a rendezvous node, a node behind NAT may be unable to remake a direct connection. So it keeps its direct
+    // connections open while it depends on a single rendezvous node, or has none.
     if own_reachability(view).is_behind_nat() && rendezvous_nodes_up < 2 {
         let direct_peers = view.others_up().filter(|node| !network.ctx.endpoint.is_relayed((*node).into()));
         nodes.extend(direct_peers.take(MAX_KEPT_CONNECTIONS));
@@ -110,8 +110,8 @@ fn peers_to_keep_connected(network: &Network, view: &View) -> Vec<Peer> {
 /// Returns the rendezvous nodes to which this node should be connected.
 fn rendezvous_nodes(view: &View) -> impl Iterator<Item = NodeId> {
     let candidates = view.table.routes().rendezvous_nodes(&view.me, |node| view.is_up(node));
-    // With no rendezvous node up, a node behind NAT keeps trying those that are down. They cannot dial it when they
-    // return.
+    // Normally only rendezvous nodes that are up count. If none is, a node behind NAT keeps dialling those that are
+    // down, because they could not dial it when they return.
     let is_cut_off = own_reachability(view).is_behind_nat() && !candidates.iter().any(|node| view.is_up(node));
     candidates.into_iter().filter(move |node| is_cut_off || view.is_up(node)).take(RENDEZVOUS_NODES)
 }

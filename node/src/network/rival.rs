@@ -1,9 +1,11 @@
 //! The task that detects a *rival*: another process with this node's key, as after copying a data folder.
 //!
 //! The sign is a member record with this node's id that this process did not sign. Two such processes would undo each
-//! other's gossip and records forever. So a process that has just started exits if the other is older. If it cannot
-//! reach the other, both log the conflict and *supersede* the other's record with a newer one, at a limited rate. When
-//! one stops, peers then reach the other.
+//! other's gossip and records forever. So:
+//!
+//! - A process that has just started exits, if the rival answers and has run for longer.
+//! - Otherwise each process logs the conflict, and *supersedes* the rival's record with a newer one, at a limited rate.
+//!   Once one of them stops, the other's record prevails, and peers reach it.
 //!
 //! A folder that was restored from an older copy looks the same at first: peers know a record that the folder does not.
 //! But once that record is superseded no further one appears, whereas a rival signs again.

@@ -111,7 +111,8 @@ impl LoopbackCluster {
             identity::found(&data_directory, None, system_clock()(), &mut self.rng)?;
         } else {
             let token = self.invite(InviteKind::Node)?;
-            join(&data_directory, &token, "", &bind_udp(ANY_PORT), &mut self.rng).await?;
+            let default_zone = "";
+            join(&data_directory, &token, default_zone, &bind_udp(ANY_PORT), &mut self.rng).await?;
         }
         let settings = Settings { listen: Some(ANY_PORT), http: Some(HttpAddress::Off), ..Settings::default() };
         let config = settings.finish(data_directory)?;

@@ -49,7 +49,8 @@ impl DefaultRoute {
         };
         let (router, interface) = listed.or_else(|| os::default_gateway(own))?;
         // If a tunnel carries all traffic, the source address is the tunnel's, which the router cannot reach.
-        (family == IpFamily::V6 || source_address_for(router) == Some(own)).then_some(Self { own, router, interface })
+        let router_can_reach_us = family == IpFamily::V6 || source_address_for(router) == Some(own);
+        router_can_reach_us.then_some(Self { own, router, interface })
     }
 
     /// A socket address on the router's link, with the scope id for IPv6.
@@ -100,7 +101,8 @@ fn usable_by_peers(ips: impl Iterator<Item = IpAddr>) -> Vec<IpAddr> {
     // A link-local IPv6 address works only with the caller's own interface index.
     let needs_scope = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     let mut usable = Vec::from_iter(ips.filter(|ip| !ip.is_loopback() && !ip.is_unspecified() && !needs_scope(ip)));
-    usable.sort_by_key(|ip| (matches!(ip, IpAddr::V4(ip) if ip.is_link_local()), ip.is_ipv6()));
+    let is_self_assigned = |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if ip.is_link_local());
+    usable.sort_by_key(|ip| (is_self_assigned(ip), ip.is_ipv6()));
     usable
 }
 
@@ -157,16 +159,19 @@ fn parse_ipv6(hex: &str) -> Option<Ipv6Addr> {
 }
 
 /// Keeps `chosen` if it is stable. Otherwise picks the lowest stable address in its network, if there is one.
+/// `addresses` is the text of `/proc/net/if_inet6`.
 fn stable_address(chosen: Ipv6Addr, addresses: &str) -> Ipv6Addr {
     let all = rows(addresses).filter_map(|[ip, _, _, _, flags]| Some((parse_ipv6(ip)?, parse_hex(flags)?)));
-    let stable_address = all.filter(|(ip, flags)| flags & UNSTABLE_FLAGS == 0 && same_network(*ip, chosen));
-    stable_address.map(|(ip, _)| ip).min_by_key(|ip| (*ip != chosen, *ip)).unwrap_or(chosen)
+    let candidates = all.filter(|(ip, flags)| flags & UNSTABLE_FLAGS == 0 && same_network(*ip, chosen));
+    // `false` sorts first, so `chosen` wins if it is a candidate.
+    candidates.map(|(ip, _)| ip).min_by_key(|ip| (*ip != chosen, *ip)).unwrap_or(chosen)
 }
 
 /// Returns the router of the default route with the lowest metric, from the text of `/proc/net/route`.
 fn ipv4_router(routes: &str) -> Option<IpAddr> {
     let defaults = rows(routes).filter_map(|[_, _, router, _, _, _, metric, mask]| {
-        (parse_hex(mask)? == 0).then_some((metric.parse::<u32>().ok()?, IpAddr::from(parse_hex(router)?.to_ne_bytes())))
+        let is_default_route = parse_hex(mask)? == 0;
+        is_default_route.then_some((metric.parse::<u32>().ok()?, IpAddr::from(parse_hex(router)?.to_ne_bytes())))
     });
     defaults.min().map(|(_, router)| router).filter(|router| !router.is_unspecified())
 }
@@ -175,8 +180,9 @@ fn ipv4_router(routes: &str) -> Option<IpAddr> {
 /// arguments are the texts of `/proc/net/if_inet6` and `/proc/net/ipv6_route`.
 fn ipv6_router(own: Ipv6Addr, addresses: &str, routes: &str) -> Option<(IpAddr, u32)> {
     let [_, index, _, _, _, interface] = rows(addresses).find(|row: &[&str; 6]| parse_ipv6(row[0]) == Some(own))?;
-    let defaults = rows(routes).filter_map(|[_, bits, _, _, router, metric, _, _, _, name]| {
-        (parse_hex(bits)? == 0 && name == interface).then_some((parse_hex(metric)?, IpAddr::from(parse_ipv6(router)?)))
+    let defaults = rows(routes).filter_map(|[_, prefix_len, _, _, router, metric, _, _, _, name]| {
+        let is_default_route = parse_hex(prefix_len)? == 0;
+        (is_default_route && name == interface).then_some((parse_hex(metric)?, IpAddr::from(parse_ipv6(router)?)))
     });
     defaults.min().map(|(_, router)| router).filter(|router| !router.is_unspecified()).zip(parse_hex(index))
 }

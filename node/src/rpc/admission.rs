@@ -155,8 +155,8 @@ pub(super) async fn claim(
     check_cluster(admission, cluster.as_bytes())?;
     // A node may be forwarding the claim of a newcomer, so it may name another key than its own. A device's claim is
     // never forwarded.
-    let is_forwarded = matches!(caller.role, PeerRole::Node(_)) && kind != ClaimKind::Device;
-    if key != caller.key && !is_forwarded {
+    let may_be_forwarded = matches!(caller.role, PeerRole::Node(_)) && kind != ClaimKind::Device;
+    if key != caller.key && !may_be_forwarded {
         return Err(wire::Error::new(Code::Forbidden, "the claim is for another key"));
     }
     let view = admission.membership.view();

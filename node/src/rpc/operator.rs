@@ -165,9 +165,11 @@ async fn remove_node(
         Removal::Evicted => (RemovalReason::Evicted, "evicted"),
     };
     // A node that holds the cluster key dismisses a lost delegate later by itself. A lent key is available only now.
+    // Without a majority `dismiss` fails, which must not keep a node from being declared lost.
     let is_key_lent = rpc.ctx.identity.usable_cluster_key().is_none();
     let must_dismiss_now = removal == Removal::Evicted || (is_key_lent && view.has_majority());
-    if must_dismiss_now && view.table.delegations().permission(&node).is_some() {
+    let is_delegate = view.table.delegations().permission(&node).is_some();
+    if must_dismiss_now && is_delegate {
         dismiss(rpc, cluster_key, node).await?;
     }
     rpc.membership.add_statement(RemovalStatement::issue(cluster_key.key()?, node, reason, rpc.ctx.now_ms()));
@@ -258,8 +260,9 @@ async fn set_quota(
     let issued_ms = rpc.ctx.now_ms().max(old.issued_ms() + 1);
     rpc.membership.add_vault(VaultCert::issue(key, vault, call.bytes, issued_ms));
     persist_table(rpc).await?;
-    let used = if call.bytes == 0 { 0 } else { cluster_usage(rpc, vault).await };
-    let text = (used > call.bytes && call.bytes > 0).then(|| {
+    let has_quota = call.bytes > 0;
+    let used = if has_quota { cluster_usage(rpc, vault).await } else { 0 };
+    let warning = (has_quota && used > call.bytes).then(|| {
         format!(
             "it stores about {} already, which is more. All of that stays, and is repaired as before. Its devices can \
              store nothing new until they have deleted enough: 'potluck forget', 'potluck rm' and 'potluck prune' \
@@ -267,7 +270,7 @@ async fn set_quota(
             format_size(used)
         )
     });
-    Ok(wire::AdminReply { text: text.unwrap_or_default(), ..Default::default() })
+    Ok(wire::AdminReply { text: warning.unwrap_or_default(), ..Default::default() })
 }
 
 /// Turns shares on or off. It also records the owners of the vaults that an older version has admitted here.
@@ -335,8 +338,8 @@ async fn set_vault_deletion(
         let message = if ends { "that vault is already ending" } else { "nobody has ended that vault" };
         return Err(wire::Error::new(Code::BadRequest, message));
     }
-    let number = view.table.vault_states().ending(&vault).map_or(0, VaultEnding::number) + 1;
-    rpc.membership.add_ending(VaultEnding::issue(key, vault, number, ends, rpc.ctx.now_ms()));
+    let next_number = view.table.vault_states().ending(&vault).map_or(0, VaultEnding::number) + 1;
+    rpc.membership.add_ending(VaultEnding::issue(key, vault, next_number, ends, rpc.ctx.now_ms()));
     persist_table(rpc).await?;
     Ok(wire::AdminReply::default())
 }

@@ -59,7 +59,8 @@ fn account_by_quota(rpc: &Rpc, header: &SignedHeader) -> Option<QuotaAccount> {
 /// Returns the account of a vault with a share.
 ///
 /// The vault may use what it had on this node when its `balance` was computed, plus this node's part of what its member
-/// had left then. If the member is over its limit, the allowance on this node shrinks in proportion.
+/// had left then. If the member is over its limit, the allowance on this node shrinks in proportion: when the member
+/// uses 125 GB of its 100 GB, a vault that had 10 GB here is allowed 8 GB.
 fn account_by_share(rpc: &Rpc, header: &SignedHeader, balance: ShareBalance) -> QuotaAccount {
     let ShareBalance { local_bytes, member_used, member_limit, .. } = balance;
     let view = rpc.membership.view();
@@ -102,7 +103,9 @@ pub(crate) fn admit(
         return Ok(AdmissionReason::WithinLimit);
     }
     // A shard that is already here takes no more space.
-    if rpc.store.shards_of(&header.id()).iter().any(|shard| shard.index == index && shard.state == ShardState::Live) {
+    let is_already_stored =
+        rpc.store.shards_of(&header.id()).iter().any(|shard| shard.index == index && shard.state == ShardState::Live);
+    if is_already_stored {
         return Ok(AdmissionReason::WithinLimit);
     }
     let is_confirmed_repair =

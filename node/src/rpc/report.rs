@@ -19,7 +19,9 @@ pub(super) async fn fetch_status(rpc: &Rpc, node: NodeId) -> wire::AdminReply {
     let view = rpc.membership.view();
     let mut answer = wire::AdminReply::default();
     let call = request::Kind::Status(wire::Status::default());
-    if let Some(peer) = view.peer(&node).filter(|_| view.is_up(&node) || rpc.ctx.uptime() < STARTUP_PERIOD)
+    let may_be_up = view.is_up(&node) || rpc.ctx.uptime() < STARTUP_PERIOD;
+    if may_be_up
+        && let Some(peer) = view.peer(&node)
         && let Ok((reply::Kind::Status(status), _)) = rpc.ctx.endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await
     {
         answer.report = Some(status);

@@ -317,15 +317,17 @@ pub(super) async fn alert(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Alert) ->
         let stripe: StripeId = wire::id("stripe", &moved.stripe)?;
         let nodes = moved.nodes.iter().take(SHARDS_LIMIT).map(|id| wire::id("node", id));
         let nodes = nodes.collect::<Result<Vec<NodeId>, _>>()?;
-        // Only nodes move shards, and here only a node sees all vaults. Only nodes that are up can be asked.
-        if visibility == Visibility::AllVaults && !rpc.store.shards_of(&stripe).is_empty() {
+        // Only nodes move shards, so a device's report is ignored. Only nodes that are up can be asked.
+        let is_from_node = visibility == Visibility::AllVaults;
+        if is_from_node && !rpc.store.shards_of(&stripe).is_empty() {
             rpc.repair.alerts.add_move(stripe, nodes.into_iter().filter(|node| view.is_up(node)).collect());
         }
     }
-    // A call may report only moves. Otherwise `stripe` names a stripe that has lost a shard.
-    if call.stripe.is_empty() && !call.moved.is_empty() {
+    let reports_only_moves = call.stripe.is_empty() && !call.moved.is_empty();
+    if reports_only_moves {
         return Ok(wire::AlertReply {});
     }
+    // `call.stripe` names a stripe that has lost a shard.
     let stripe: StripeId = wire::id("stripe", &call.stripe)?;
     run_blocking(rpc, move |rpc| {
         // A node with only trashed shards does not repair the stripe, and would echo the alert to the others.

@@ -161,8 +161,10 @@ fn encode_and_verify(header: &SignedHeader, data: &[u8]) -> Result<Vec<Bytes>, w
     let len = header.shard_len as usize;
     let mut buffer = vec![0; scheme.n() * len];
     let (data_part, parity) = buffer.split_at_mut(scheme.k() * len);
+    // Data that is shorter than the k data shards is padded with the buffer's zeros.
     data_part.get_mut(..data.len()).ok_or_else(mismatch)?.copy_from_slice(data);
     Codec::new(scheme).encode(data_part, parity).map_err(|_| mismatch())?;
+    // Cut the buffer into shards, each of which must have the hash that the header lists for it.
     let mut buffer = Bytes::from(buffer);
     let shards = header.shards.iter().map(|hash| Some(buffer.split_to(len)).filter(|shard| Digest::of(shard) == *hash));
     shards.collect::<Option<_>>().ok_or_else(mismatch)

@@ -28,9 +28,13 @@ pub(crate) fn is_time_to_save(now_ms: u64, since: Duration) -> bool {
 }
 
 /// Converts wall-clock time to a clock that stands still between disk hours, and runs faster during them to catch up.
+///
+/// For example, half an hour into a cycle it shows 2.5 hours. After one hour it shows 5, and stays there until the
+/// cycle ends.
 pub(crate) fn working_ms(now_ms: u64) -> u64 {
-    let within = now_ms % PERIOD_MS;
-    (now_ms - within).saturating_add(within.min(HOUR_MS) * u64::from(CYCLE_HOURS))
+    let into_cycle_ms = now_ms % PERIOD_MS;
+    let cycle_start_ms = now_ms - into_cycle_ms;
+    cycle_start_ms.saturating_add(into_cycle_ms.min(HOUR_MS) * u64::from(CYCLE_HOURS))
 }
 
 #[cfg(test)]

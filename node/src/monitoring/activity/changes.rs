@@ -94,21 +94,22 @@ impl NodeSnapshot {
         Self { peers: self.peers, ..Self::default() }
     }
 
-    /// Returns the state that follows from what is `seen` now. While this node `is_starting`, peers that have not
-    /// answered yet stay awaited.
+    /// Returns the successor of this state: the new sample `seen`, corrected so that it causes no false events. While
+    /// this node `is_starting`, peers that have not answered yet stay awaited.
     pub(super) fn next(&self, mut seen: Self, is_starting: bool) -> Self {
         let mut has_awaited_peers = false;
         seen.peers.retain(|node, presence| {
             let before = self.peers.get(node);
-            let is_silent = *presence == Presence::Away;
-            if is_silent && is_starting && matches!(before, None | Some(Presence::Awaited)) {
+            let is_away = *presence == Presence::Away;
+            if is_away && is_starting && matches!(before, None | Some(Presence::Awaited)) {
                 *presence = Presence::Awaited;
                 has_awaited_peers = true;
             }
             // Omit a new member until it is first up, because its record arrives before its first sign of life.
-            before.is_some() || !is_silent || is_starting
+            let is_new_and_not_up_yet = before.is_none() && is_away && !is_starting;
+            !is_new_and_not_up_yet
         });
-        // While peers are awaited, keep the earlier values of the facts that depend on them.
+        // Awaited peers would make this node seem cut off, and stripes unreadable. Keep the earlier values of both.
         if has_awaited_peers {
             match self.problems.get(&NodeProblemKind::CutOff) {
                 Some(problem) => seen.problems.insert(problem.kind, problem.clone()),
@@ -123,7 +124,7 @@ impl NodeSnapshot {
     pub(super) fn events(&self, before: &Self, labels: &BTreeMap<NodeId, String>) -> Vec<ActivityEvent> {
         let mut events = self.membership_events(before, labels);
         let mut add = |level, text: &str| events.push(ActivityEvent::new(level, text));
-        // A growing count is reported again each time it gains a digit.
+        // A growing count is reported again each time it gains a digit: at 1, 10, 100 and so on.
         let has_grown = |count: fn(&Self) -> u64| count(self).checked_ilog10() > count(before).checked_ilog10();
         for (kind, problem) in &self.problems {
             let has_worsened = *kind == NodeProblemKind::DamagedShards && has_grown(|state| state.damaged_shards);

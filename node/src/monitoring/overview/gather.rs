@@ -184,7 +184,8 @@ impl EarlierReports {
         }
     }
 
-    /// Updates since when each member is down: since a round first missed it, or earlier if most of the others say so.
+    /// Updates the start of each absent member's absence. That is the earlier of two times: the first round that has
+    /// missed the member, and the time that most of the answering members confirm.
     fn update_absences(
         &mut self,
         members: impl Iterator<Item = NodeId>,
@@ -193,11 +194,11 @@ impl EarlierReports {
     ) {
         // These are lengths of time, unlike the other values here, which are times since 1970.
         let confirmed_absence_ms = confirmed_absences_ms(replies.iter().map(|(_, status)| status));
-        let has_no_gap = now_ms.abs_diff(self.last_round_ms) < MAX_ROUND_GAP_MS;
+        let is_last_round_recent = now_ms.abs_diff(self.last_round_ms) < MAX_ROUND_GAP_MS;
         let absent_since_ms = |node: NodeId| {
             let reported_since_ms = now_ms.saturating_sub(confirmed_absence_ms.get(&node).copied().unwrap_or(0));
             match self.away_since_ms.get(&node) {
-                Some(&missed_since_ms) if has_no_gap => missed_since_ms.min(reported_since_ms),
+                Some(&missed_since_ms) if is_last_round_recent => missed_since_ms.min(reported_since_ms),
                 _ => reported_since_ms,
             }
         };

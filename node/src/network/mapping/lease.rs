@@ -81,8 +81,8 @@ impl Lease {
         let lease = Self { mapping, expires_at, outside, service };
         let why_useless = match check_external_ip(outside.ip()) {
             Err(why) => why,
-            _ if outside.port() == 0 || seconds == 0 => MappingFailure::Garbled(lease.protocol()),
-            _ => return Ok(lease),
+            Ok(()) if outside.port() == 0 || seconds == 0 => MappingFailure::Garbled(lease.protocol()),
+            Ok(()) => return Ok(lease),
         };
         lease.release().await;
         Err(why_useless)

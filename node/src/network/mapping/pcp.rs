@@ -105,7 +105,17 @@ fn parse_nat_pmp_grant(mapping: MappingRequest, ip: Ipv4Addr, response: &[u8]) -
     Ok(Grant { outside: (ip, rest.get_u16()).into(), seconds: rest.get_u32() })
 }
 
-/// Encodes a MAP request (RFC 6887, 7.1 and 11.1).
+/// Encodes a MAP request (RFC 6887, 7.1 and 11.1):
+///
+/// | bytes | contents |
+/// |---|---|
+/// | 0 to 3 | version, opcode, and two reserved bytes |
+/// | 4 to 7 | lifetime in seconds |
+/// | 8 to 23 | this machine's address |
+/// | 24 to 35 | nonce |
+/// | 36 to 39 | IP protocol, and three reserved bytes |
+/// | 40 to 43 | internal port, external port |
+/// | 44 to 59 | external address |
 fn map_request(mapping: MappingRequest, external_port: u16, seconds: u32) -> Vec<u8> {
     // PCP writes every address as IPv6. The unspecified one, `any`, leaves the external address to the router.
     let (own, any) = match mapping.route.own {

@@ -100,13 +100,13 @@ async fn renew_or_acquire(
         held_lease.release().await;
         return Lease::get(mapping, error_cache).await;
     }
-    // A restarted router may serve at another URL or by another protocol. One that does not answer still honours the
-    // lease.
+    // If the renewal fails, start from scratch: a restarted router may serve at another URL or by another protocol.
     let result = match held_lease.renewed(error_cache).await {
         Err(_) => Lease::get(mapping, error_cache).await,
         renewed => renewed,
     };
     match result {
+        // A router that does not answer is assumed to honour the lease until that expires.
         Err(MappingFailure::NoAnswer) if Instant::now() < held_lease.expires_at => Ok(held_lease),
         // If UPnP has granted another external port, the router still has the old mapping too.
         Ok(new) if held_lease.needs_release_after(&new) => {

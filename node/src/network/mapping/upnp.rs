@@ -121,14 +121,16 @@ pub(super) async fn services(route: DefaultRoute) -> Vec<UpnpService> {
     search(route).await.inspect_err(|error| tracing::debug!(%error, "the UPnP search failed")).unwrap_or_default()
 }
 
+/// Sends SSDP searches, and fetches the description of each gateway that answers. Returns the services of the first
+/// description that has usable ones.
 async fn search(route: DefaultRoute) -> std::io::Result<Vec<UpnpService>> {
     let socket = UdpSocket::bind((route.own, 0)).await?;
     let group: IpAddr = if route.own.is_ipv4() { GROUP_V4.into() } else { GROUP_V6.into() };
     let mut tried_urls = Vec::new();
     let mut answer = vec![0; 2048];
     for domains in SEARCHES {
-        // Also ask the router directly: only then does this machine's firewall let the answer in. Each query has a
-        // destination, a device domain, and the version of the gateway device that it asks for.
+        // Each query has a destination, a device domain, and the version of the gateway device that it asks for.
+        // Besides the multicast group, ask the router directly, so that this machine's firewall lets its answer in.
         let queries = |domain: &&'static str| [(route.router, *domain, 1), (group, *domain, 2), (group, *domain, 1)];
         for (destination, domain, version) in Vec::from_iter(domains.iter().flat_map(queries)) {
             let host = SocketAddr::new(destination, SEARCH_PORT);
@@ -138,10 +140,11 @@ async fn search(route: DefaultRoute) -> std::io::Result<Vec<UpnpService>> {
             );
             socket.send_to(query.as_bytes(), route.on_link(destination, SEARCH_PORT)).await?;
         }
-        let end = Instant::now() + SEARCH_TIMEOUT;
-        while Instant::now() < end
+
+        let deadline = Instant::now() + SEARCH_TIMEOUT;
+        while Instant::now() < deadline
             && tried_urls.len() < FOUND_LIMIT
-            && let Ok(received) = timeout_at(end, socket.recv_from(&mut answer)).await
+            && let Ok(received) = timeout_at(deadline, socket.recv_from(&mut answer)).await
         {
             let (length, _) = received?;
             // The sender is not checked: a router may answer from any of its addresses, and the default gateway's may
@@ -172,6 +175,7 @@ fn location(answer: &str) -> Option<Url> {
 fn parse_services(route: DefaultRoute, location: &Url, description: &str) -> Vec<UpnpService> {
     let service_types: &[&str] = if route.own.is_ipv4() { &IPV4_SERVICES } else { &IPV6_SERVICES };
     let base = xml_text(description, "URLBase").and_then(Url::parse).unwrap_or_else(|| location.clone());
+    // Splitting at the tags `<service>` and `</service>` leaves each service's elements in one part.
     let services = description.split("service>").filter_map(|part| {
         let named = xml_text(part, "serviceType")?;
         let service_type = service_types.iter().find(|service_type| **service_type == named)?;

@@ -45,11 +45,12 @@ fn chown_to(path: &Path, owner: impl FnOnce(&OwnedFd) -> rustix::io::Result<Stat
 
 fn chown_recursively(folder: &dyn AsFd, name: &Path, (user, group): (u32, u32), depth: usize) -> io::Result<()> {
     let file = File::from(openat(folder, name, OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?);
-    let found = file.metadata()?;
-    if found.uid() == 0 && (found.is_dir() || found.is_file() && found.nlink() == 1) {
+    let metadata = file.metadata()?;
+    let is_file_with_one_link = metadata.is_file() && metadata.nlink() == 1;
+    if metadata.uid() == 0 && (metadata.is_dir() || is_file_with_one_link) {
         fchown(&file, Some(user), Some(group))?;
     }
-    if found.is_dir() && depth > 0 {
+    if metadata.is_dir() && depth > 0 {
         for entry in Dir::read_from(&file)? {
             if let Some(name) =
                 entry?.file_name().to_str().ok().filter(|name| ![".", "..", LOST_AND_FOUND].contains(name))
@@ -68,6 +69,7 @@ pub fn advice(folder: &Path) -> Option<String> {
     Some(format!("{} belongs to root: take it back with: sudo chown -R {user} {folder:?}", path.display()))
 }
 
+/// Returns a file of root's below `folder` that this user cannot write. The settings file need only be readable.
 fn find_inaccessible_root_file(folder: &Path, depth: usize) -> Option<PathBuf> {
     fs::read_dir(folder).ok()?.flatten().filter(|entry| entry.file_name() != LOST_AND_FOUND).find_map(|entry| {
         let needed = if entry.file_name() == SETTINGS { Access::READ_OK } else { Access::WRITE_OK };

@@ -74,6 +74,7 @@ impl Disk {
 
     /// Reads a range. The result is shorter at the end of the file.
     pub(crate) fn read(&self, file: &File, range: Range<u64>) -> io::Result<Bytes> {
+        // Read the whole blocks that contain the range.
         let block = BLOCK as u64;
         let from = range.start / block * block;
         let capacity = (range.end.next_multiple_of(block) - from) as usize;
@@ -91,6 +92,7 @@ impl Disk {
                 break;
             }
         }
+        // Cut the range out of them.
         let skipped = ((range.start - from) as usize).min(filled);
         let end = ((range.end - from) as usize).min(filled).max(skipped);
         Ok(buffer.freeze().slice(skipped..end))
@@ -122,7 +124,9 @@ impl Disk {
     /// Writes whole blocks at an aligned offset. It moves the file's cursor, so only one thread may write at a time.
     pub(crate) fn write_at(&self, mut file: &File, at: u64, parts: &[&[u8]]) -> io::Result<()> {
         file.seek(SeekFrom::Start(at))?;
-        if !self.direct || parts.iter().all(|part| is_aligned(part) && part.len() % BLOCK == 0) {
+        let can_write_without_copying =
+            !self.direct || parts.iter().all(|part| is_aligned(part) && part.len() % BLOCK == 0);
+        if can_write_without_copying {
             let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
             return write_all(file, &mut slices);
         }

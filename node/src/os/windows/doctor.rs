@@ -68,13 +68,13 @@ fn check_firewall_rules(rules: impl Iterator<Item = String>) -> Result<String, S
     // Protocol 6 is TCP, which the node's traffic does not use.
     let applies =
         |rule: &&String| rule.contains("|active=true|") && rule.contains("|dir=in|") && !rule.contains("|protocol=6|");
-    let with = |action, field: String| {
+    let find_rule = |action, field: String| {
         rules.iter().filter(applies).find(|rule| rule.contains(action) && rule.contains(&field))
     };
-    let own = with("|action=allow|", format!("|name={SERVICE}|"));
-    let program = own.and_then(|rule| rule.split('|').find(|field| field.starts_with("app=")));
+    let allow_rule = find_rule("|action=allow|", format!("|name={SERVICE}|"));
+    let program = allow_rule.and_then(|rule| rule.split('|').find(|field| field.starts_with("app=")));
     let program = program.ok_or("The firewall has no rule for the node's service: 'potluck join' adds it.")?;
-    match with("|action=block|", format!("|{program}|")) {
+    match find_rule("|action=block|", format!("|{program}|")) {
         Some(_) => Err("A rule of the firewall blocks the node. Run wf.msc, and delete it under Inbound Rules.".into()),
         None => Ok("The firewall has the node's rule.".into()),
     }
@@ -86,8 +86,9 @@ fn service() -> Result<String, String> {
         let manager = ServiceManager::local_computer(None::<&str>, ServiceManagerAccess::CONNECT)?;
         let service = manager.open_service(SERVICE, ServiceAccess::QUERY_STATUS | ServiceAccess::QUERY_CONFIG)?;
         let config = service.query_config()?;
-        let is_own = config.account_name.is_some_and(|it| it.eq_ignore_ascii_case(format!(r"NT SERVICE\{SERVICE}")));
-        windows_service::Result::Ok((service.query_status()?.current_state, config.start_type, is_own))
+        let has_own_account =
+            config.account_name.is_some_and(|it| it.eq_ignore_ascii_case(format!(r"NT SERVICE\{SERVICE}")));
+        windows_service::Result::Ok((service.query_status()?.current_state, config.start_type, has_own_account))
     };
     match ask() {
         Ok((ServiceState::Running, _, false)) => {

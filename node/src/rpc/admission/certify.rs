@@ -119,9 +119,8 @@ fn redeem_and_record(
     let decisions = resulting_decisions(admission, &view, request, old_node);
     let has_new_decisions =
         admission.membership.merge(&view.table.admin_records().sign_decisions(issuer, decisions)).added > 0;
-    if (kind == InviteKind::Vault || has_new_decisions)
-        && let Err(error) = admission.membership.persist()
-    {
+    let must_save_table = kind == InviteKind::Vault || has_new_decisions;
+    if must_save_table && let Err(error) = admission.membership.persist() {
         tracing::error!(%error, "the member table cannot be written to disk");
         return Err(internal_error("the inviting node cannot write to its disk"));
     }

@@ -22,6 +22,7 @@ enum RepairStage {
 pub(super) fn render(cluster: ClusterId, overview: &ClusterOverview, scheme: Scheme) -> String {
     let blocked_repair = overview.spare_nodes.blocked_repair();
     let (mut stage, mut words) = outlook(&overview.stripes, overview.verdict.answer != SafetyAnswer::Unknown);
+    // A lack of nodes to rebuild onto overrides any more hopeful outlook.
     if let Some(shortage) = blocked_repair
         && stage != RepairStage::Stuck
     {
@@ -55,10 +56,11 @@ fn outlook(stripes: &StripeTotals, is_known: bool) -> (RepairStage, String) {
         };
     };
     let is_running = stripes.shortfalls.iter().any(|short| short.reason() == Reason::Repairing);
-    let lack = match worst.reason() {
+    let obstacle = match worst.reason() {
         Reason::Repairing => {
             return (RepairStage::Pending, format!("Within {}", at_most(stripes.unblocked_repair_left_ms)));
         }
+        // Repair is waiting for absent nodes. It is stuck if no node could take their shards after that wait.
         Reason::Away if worst.blocked > 0 => NO_SPARE_NODE,
         Reason::Away => {
             let what = if is_running { "The rest begins" } else { "It begins" };
@@ -71,7 +73,7 @@ fn outlook(stripes: &StripeTotals, is_known: bool) -> (RepairStage, String) {
         Reason::Malformed => "Some files must be stored again",
         Reason::Unknown => "This node is too old to say",
     };
-    (RepairStage::Stuck, lack.into())
+    (RepairStage::Stuck, obstacle.into())
 }
 
 /// Rounds a duration up coarsely, because Prometheus keeps a time series for each text.

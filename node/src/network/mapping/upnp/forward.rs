@@ -96,6 +96,7 @@ impl UpnpService {
         let answer = self.call("GetExternalIPAddress", &[]).await?;
         let ip: Ipv4Addr = xml_value(&answer, "NewExternalIPAddress").ok_or(MappingFailure::Offline)?;
         check_external_ip(ip.into())?;
+        // This is a renewal if a mapping was created before. Leave the router's entry alone while it is still valid.
         if let Some(CreatedMapping { created_at, lifetime_s, .. }) = self.created {
             let is_young = created_at.elapsed().as_secs() < u64::from(LEASE_S / 2);
             let is_still_valid = match self.entry(internal_port, external_port).await? {
@@ -114,7 +115,9 @@ impl UpnpService {
 
     /// Adds a mapping at the external port `preferred_port`, or at a later one if that is taken. Returns the port that
     /// the router has accepted.
-    /// If the ports run out or are too low for the router, it continues at Potluck's default, `NODE_PORT`.
+    ///
+    /// After each refusal it adjusts the request and tries again. If the ports run out or are too low for the router,
+    /// it continues at Potluck's default, `NODE_PORT`.
     async fn add_mapping(&mut self, internal_port: u16, preferred_port: u16) -> Result<u16, MappingFailure> {
         let mut external_port = preferred_port;
         let mut lifetime_s = LEASE_S;
@@ -135,6 +138,7 @@ impl UpnpService {
                 Err(MappingFailure::Refused(_, NOT_AUTHORIZED)) if external_port < LOW_PORTS => {
                     external_port = NODE_PORT
                 }
+                // The entry that holds the port may forward to this node already.
                 Err(MappingFailure::Refused(_, PORT_TAKEN)) if cleared_port != Some(external_port) => {
                     let is_renewal = self.created.is_some() && external_port == preferred_port;
                     match self.entry(internal_port, external_port).await?.resolve_conflict(is_renewal) {
@@ -208,6 +212,7 @@ impl UpnpService {
         if target_ip != local_ip || target_port != internal_port {
             return Ok(RouterEntry::NotOurs);
         }
+        // An entry without a description counts as ours.
         let is_created_by_us = self.created.is_some_and(|created| created.is_created_by_us)
             || xml_text(&entry, "NewPortMappingDescription").is_none_or(|description| description == DESCRIPTION);
         if !is_created_by_us {

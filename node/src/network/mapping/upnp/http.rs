@@ -40,7 +40,11 @@ impl Url {
     pub(super) fn parse(text: &str) -> Option<Self> {
         let rest = text.strip_prefix("http://").filter(|rest| rest.bytes().all(|byte| byte.is_ascii_graphic()))?;
         let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let port = host.rsplit_once(':').filter(|_| !host.ends_with(']')).map_or("80", |(_, port)| port);
+        // In `[::1]`, the last colon belongs to the IPv6 address.
+        let port = match host.rsplit_once(':') {
+            Some((_, port)) if !host.ends_with(']') => port,
+            _ => "80",
+        };
         Some(Self { host: host.into(), port: port.parse().ok()?, path: path.into() })
     }
 
@@ -88,6 +92,7 @@ impl Url {
     }
 }
 
+/// Sends `request` to the router, and reads the response. Returns `None` if that is malformed or too long.
 async fn exchange(route: DefaultRoute, port: u16, request: &str) -> io::Result<Option<HttpResponse>> {
     let socket = if route.own.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.bind((route.own, 0).into())?;
@@ -126,9 +131,9 @@ fn decode_chunked(mut rest: &[u8]) -> Option<Vec<u8>> {
         if length == 0 {
             return Some(body);
         }
-        let (chunk, behind) = rest[start..].split_at_checked(length.try_into().ok()?)?;
+        let (chunk, after_chunk) = rest[start..].split_at_checked(length.try_into().ok()?)?;
         body.extend_from_slice(chunk);
-        rest = behind.strip_prefix(b"\r\n")?;
+        rest = after_chunk.strip_prefix(b"\r\n")?;
     }
     None
 }
