@@ -94,7 +94,7 @@ pub(super) async fn recover_at(
     secret: VaultSecret,
     protection: Protection<'_>,
 ) -> Result<(Session, RecoveredVault), SessionError> {
-    // The gate verifies the peers of an endpoint. This one accepts a node of any cluster, and remembers which.
+    // Learn the cluster's id. A gate verifies an endpoint's peers; this one accepts any cluster, and remembers its id.
     let gate = Arc::new(ClientGate::for_any_cluster());
     let endpoint = (env.bind)(&SecretKey::generate(&mut env.rng()?), gate.clone(), env.endpoint_limits())?;
     // Drop the node's key from the address. `initial_contacts` then has to connect to the node, which reveals its
@@ -102,6 +102,7 @@ pub(super) async fn recover_at(
     let address_without_key = env.node.clone().map(NodeAddress::without_key);
     let nodes = initial_contacts(&Environment { node: address_without_key, ..env.clone() }, &endpoint, &[]).await;
     endpoint.close(CLOSE_TIMEOUT).await;
+
     let sheet = RecoverySheet { secret, nodes: nodes?, cluster: gate.cluster().ok_or(JoinError::Unconfirmed)? };
     let (session, heads) = find_vault(env, folder, &sheet, protection).await?;
     // Only a head that an owner's device has signed for this cluster proves that the node named the right one.
@@ -126,12 +127,13 @@ pub(super) async fn join_vault(
     let secrets = load_or_create_keys(env, &folder, protection, has_token_key, |_| secrets).await?;
     let session = connect_new_device(env, folder, secrets, certs, &table, None).await?;
     let heads = session.history().read_heads().await?;
+
+    // Only one computer may use a token that can write, so a computer that has not written yet must claim it.
     if let Some(guest_number) = session.inner.cert.guest_number()
         && session.rights().contains(Rights::WRITE)
         && !session.inner.folder.has_written()
     {
-        // Only one computer may use a token that can write. Heads count each guest's commits under its number, so the
-        // first commit claims the token.
+        // The first commit claims the token. Version vectors count each guest's commits under its number.
         let is_claimed = heads.heads.iter().any(|head| head.vector.get(guest_number) > 0);
         if is_claimed {
             session.close().await;

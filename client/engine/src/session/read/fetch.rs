@@ -1,15 +1,14 @@
 //! Fetches stored chunks and *opens* (decrypts, decompresses and verifies) them. Every chunk that a session reads
 //! passes through here. An *object* is a chunk of metadata: a tree node, a chunk list or a commit.
 //!
-//! A read tries these places in order, and each has its own method:
+//! | entry point | reads | tries, in this order |
+//! |---|---|---|
+//! | `object` | an object | the memory cache, the catalog (if the session has a disk cache), the cluster |
+//! | `chunk_range` | file data | the memory cache, the disk cache, one fetch that concurrent readers share |
+//! | `fetch_chunks` | adjacent chunks of file data | the cluster; it caches no plaintext |
 //!
-//! - For an object (`object`): the memory cache; then the catalog, if the session has a disk cache
-//!   (`object_from_catalog_or_cluster`); then the cluster (`fetch_object`).
-//! - For file data (`chunk_range`): the memory cache; then the disk cache, if there is one; then one fetch that
-//!   concurrent readers share (`fetch_shared_chunk`). Streams call `fetch_chunks_and_open_later`, which caches nothing.
-//!
-//! The memory cache holds opened chunks under the keyed hash from their pointers: equal hashes mean equal plaintexts,
-//! wherever they are stored. A reference to a chunk also has an *id*, which must be verified against the plaintext
+//! A reference to a chunk has two hashes. The memory cache is indexed by the *hash* in its pointer, and equal hashes
+//! mean equal plaintexts. The disk cache is indexed by its *id*, which must be verified against the plaintext
 //! separately. Decryption and verification run on the executor.
 //!
 //! A *lead* is the number of bytes that the caller consumes before it needs the result of a read. Reads with less lead
@@ -207,8 +206,8 @@ impl Fetcher {
         self.lock_memory_cache().insert(hash, plaintext, cost);
     }
 
-    /// Offers the disk cache chunks that were verified against these ids. It finds a chunk by its `PageCipher`, which
-    /// is derived from the id and also encrypts it.
+    /// Adds chunks that were verified against their ids to the disk cache. Each id yields a `PageCipher`, which both
+    /// identifies and encrypts the chunk there.
     pub(super) fn cache_verified_on_disk<'a>(
         &self,
         chunks: impl IntoIterator<Item = (&'a ChunkId, &'a Bytes)>,
@@ -223,8 +222,8 @@ impl Fetcher {
         }
     }
 
-    /// Offers the disk cache chunks that are being stored, each with the id that was computed from it. Chunks that are
-    /// cached already are skipped, so that a retried upload does not evict everything else.
+    /// Adds chunks that are being uploaded to the disk cache. Chunks that are cached already are skipped, so that a
+    /// retried upload does not evict everything else.
     pub(in crate::session) fn cache_written<'a>(
         &self,
         chunks: impl IntoIterator<Item = (&'a ChunkId, &'a Bytes)>,
@@ -259,6 +258,7 @@ impl Fetcher {
     fn object_from_catalog_or_cluster<'a>(&'a self, pointer: &'a Pointer) -> BoxFuture<'a, Result<Bytes, VaultError>> {
         let pointer = *pointer;
         let disk = self.disk.get();
+        // This future does nothing until it is polled.
         let from_cluster = Box::pin(self.fetch_and_catalog_object(pointer, disk));
         let Some(disk) = disk.filter(|_| !self.is_suspect(&pointer.stripe)) else { return from_cluster };
         let catalog = self.catalog.clone();
@@ -314,6 +314,7 @@ impl Fetcher {
         let Some(coalescer) = self.coalescer.get() else {
             return self.read_directly(stripe, range, verify, lead).await;
         };
+        // The coalescer supplies some parts of the range, and leaves the others to be read directly.
         let parts = coalescer.read(stripe, range, lead).await.into_iter().map(async |part| match part {
             CoalescedRead::Cached(bytes) => Ok(bytes.into()),
             CoalescedRead::Uncached(range) => self.read_directly(stripe, range, verify, lead).await,
@@ -497,7 +498,8 @@ impl Fetcher {
         if let Ok(opened) = self.open_chunks(start, stored, wanted.clone()).await? {
             return Ok(opened);
         }
-        // The bytes came from a damaged local copy, or were decoded from bad parity. Read them another way.
+        // The bytes came from a damaged local copy, or were decoded from bad parity. Read them again from the data
+        // shards alone, or else with verification against the stripe's hashes.
         let stored = match Box::pin(self.cluster.reader().read_without_parity(stripe, range.clone())).await {
             Some(stored) => stored,
             None => self.cluster.reader().read_segments(stripe, range, VerifyWhen::Now).await?,

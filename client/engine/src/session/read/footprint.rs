@@ -27,9 +27,13 @@ pub(in crate::session) struct StripeUsage {
 impl StripeUsage {
     /// Inserts a range, and merges it with those that it overlaps or touches.
     fn add(&mut self, (start, end): (u32, u32)) {
-        let first = self.ranges.partition_point(|(_, ends)| *ends < start);
-        let after = self.ranges.partition_point(|(starts, _)| *starts <= end);
-        let joined = self.ranges.drain(first..after).fold((start, end), |all, it| (all.0.min(it.0), all.1.max(it.1)));
+        // The ranges at `first..after` overlap or touch the new one.
+        let first = self.ranges.partition_point(|(_, other_end)| *other_end < start);
+        let after = self.ranges.partition_point(|(other_start, _)| *other_start <= end);
+        let joined = self
+            .ranges
+            .drain(first..after)
+            .fold((start, end), |(start, end), (other_start, other_end)| (start.min(other_start), end.max(other_end)));
         self.ranges.insert(first, joined);
     }
 
@@ -64,7 +68,9 @@ impl Footprint {
     pub(in crate::session) fn covers(&self, at: &Pointer) -> bool {
         let (start, end) = range(at);
         let ranges = self.0.get(&at.stripe).map_or(&[][..], |used| &used.ranges);
-        ranges.get(ranges.partition_point(|(_, ends)| *ends < end)).is_some_and(|(starts, _)| *starts <= start)
+        // Only the first range that reaches `end` can cover it.
+        let candidate = ranges.get(ranges.partition_point(|(_, other_end)| *other_end < end));
+        candidate.is_some_and(|(other_start, _)| *other_start <= start)
     }
 
     /// Returns the number of referenced bytes in a stripe.

@@ -41,12 +41,15 @@ impl ChunkListCache {
         content: &Content,
         offset: u64,
     ) -> Result<OffsetRef, VaultError> {
-        let ((mut start, mut item), depth) = match content {
+        let (mut item, depth) = match content {
             // Inline content has no chunks, so this fails.
             Content::Inline(_) => return item_at(&[], offset),
             Content::Chunks(chunks) => return item_at(&with_offsets(chunks), offset),
-            Content::List { list, depth } => ((0, list.clone()), *depth),
+            Content::List { list, depth } => (list.clone(), *depth),
         };
+
+        // Descend through the lists. `item` is the list or chunk that covers `offset`, and begins at `start`.
+        let mut start = 0;
         let lists = || self.0.lock();
         for depth in (1..=depth).rev() {
             let key = (item.id, item.size, item.pointer, depth);
@@ -60,9 +63,9 @@ impl ChunkListCache {
                     items
                 }
             };
-            let (within, below) = item_at(&items, offset - start)?;
-            start += within;
-            item = below;
+            let (offset_in_list, child) = item_at(&items, offset - start)?;
+            start += offset_in_list;
+            item = child;
         }
         Ok((start, item))
     }

@@ -26,7 +26,7 @@ const WAKEUPS_PER_WINDOW: u64 = 16;
 /// An open file with read-ahead. Dropping it ends its fetches.
 pub struct ReadAhead {
     file: FileReader,
-    /// The run of the latest read comes first.
+    /// Each run with its prefetcher, if it has one. The run of the latest read comes first.
     runs: Mutex<Vec<(SequentialRun, Option<PrefetcherHandle>)>>,
 }
 
@@ -66,7 +66,10 @@ impl ReadAhead {
         let mut runs = self.runs.lock();
         let continued = runs.iter().enumerate().find_map(|(index, (run, _))| Some((index, run.extended(read)?)));
         let latest = match continued {
-            Some((index, run)) => (run, self.update_prefetcher(run, runs.remove(index).1)),
+            Some((index, run)) => {
+                let (_, prefetcher) = runs.remove(index);
+                (run, self.update_prefetcher(run, prefetcher))
+            }
             None => (SequentialRun::new(read), None),
         };
         runs.truncate(MAX_RUNS - 1);
@@ -76,14 +79,14 @@ impl ReadAhead {
     /// Sends the reader's position to a run's prefetcher, or starts one if the run is long enough.
     fn update_prefetcher(&self, run: SequentialRun, prefetcher: Option<PrefetcherHandle>) -> Option<PrefetcherHandle> {
         if let Some(mut prefetcher) = prefetcher.filter(|prefetcher| !prefetcher.task.is_finished()) {
-            let wakes = run.end - prefetcher.woken_at >= run.window() / WAKEUPS_PER_WINDOW;
-            if wakes {
+            let should_wake = run.end - prefetcher.woken_at >= run.window() / WAKEUPS_PER_WINDOW;
+            if should_wake {
                 prefetcher.woken_at = run.end;
             }
-            // Always update the position, but wake the task only if `wakes` is set.
+            // Always update the position, but wake the task only if `should_wake` is set.
             prefetcher.run.send_if_modified(|known| {
                 *known = run;
-                wakes
+                should_wake
             });
             return Some(prefetcher);
         }

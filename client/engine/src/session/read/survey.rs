@@ -67,6 +67,7 @@ impl Reader {
             let mut survey = TreeSurvey::default();
             let mut upper_levels = Traversal::of_roots(self.keys(), trees).collecting_parts();
             survey.add_all(&mut upper_levels, self).await;
+
             let mut parts = stream::iter(upper_levels.into_parts())
                 .map(|part| self.survey_part(part))
                 .buffered(MAX_CONCURRENT_PARTS);
@@ -99,8 +100,8 @@ impl Reader {
             // A part that exists only in memory has no stored location, and is not cached.
             let stored_location = part.pointer.sealed().ok();
             let cached = stored_location.and_then(|_| self.cached_footprint(fingerprint));
-            // An integrity check must fetch the metadata in its sample of stripes from the nodes, even if the footprint
-            // is known. The reader's source selects that sample.
+            // An integrity check must fetch the metadata from the nodes even if the footprint is cached. The reader's
+            // source limits that to the stripes in the check's sample.
             let is_integrity_check = matches!(self.source, MetadataSource::Recheck(_));
             if cached.is_none() || is_integrity_check {
                 self.prefetch_part(&part).await;
@@ -109,6 +110,7 @@ impl Reader {
                 return (fingerprint, TreeSurvey { footprint, ..TreeSurvey::default() });
             }
 
+            // Compute the footprint, and cache it if the whole part could be read.
             let mut survey = TreeSurvey::default();
             survey.add_all(&mut Traversal::of_roots(self.keys(), vec![(tree, Some(part))]), self).await;
             if let Some(location) = stored_location

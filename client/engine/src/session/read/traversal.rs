@@ -135,8 +135,8 @@ pub(in crate::session) fn chunk_fingerprint(chunk: &ChunkRef, depth: u8) -> u128
     fingerprint(depth, &chunk.id, chunk.size, &chunk.pointer)
 }
 
-/// Hashes every field of a reference, to only 16 bytes to save memory. A guest could reference another device's node as
-/// a chunk, or with a wrong id or hash. Such a reference must not mark the real one as visited.
+/// Hashes a reference to 16 bytes, which saves memory. Every field is hashed, because a guest could reference another
+/// device's node as a chunk, or with a wrong id or hash. Such a reference must not mark the real one as visited.
 fn fingerprint(level: u8, id: &ChunkId, size: u64, pointer: &PendingPointer) -> u128 {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&[level]).update(id.as_bytes()).update(&size.to_le_bytes());
@@ -229,7 +229,8 @@ impl<'k> Traversal<'k> {
         &self.current_tree
     }
 
-    /// Returns the next item, or `None` once all trees have been visited.
+    /// Returns the next item, or `None` once all trees have been visited. It finishes the current file first, then the
+    /// current tree, and then starts the next tree.
     pub(in crate::session) async fn next<S: NodeStore>(&mut self, store: &S) -> Option<Visit> {
         if let Some(visit) = self.next_in_file(store).await {
             return Some(visit);

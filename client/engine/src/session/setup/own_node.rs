@@ -117,7 +117,7 @@ impl OwnNode<'_> {
     /// Asks the nodes that can invite, one after the other, for the replacement node's token.
     pub async fn invite_replacement(self) -> Result<ShortToken, SessionError> {
         let table = self.session.cluster().members().table();
-        let mut failure = JoinError::Refused("no machine that can invite is on".into());
+        let mut last_failure = JoinError::Refused("no machine that can invite is on".into());
         for status in self.session.cluster().reports().status_for_verdict().await {
             let node = status.node;
             // A node can invite if it has the cluster's key, or a delegation from it.
@@ -132,7 +132,7 @@ impl OwnNode<'_> {
                 let ask_for_successor_invite = request::Kind::Succeed(wire::Succeed {});
                 self.session.cluster().call_node(node, ask_for_successor_invite, INVITE_TIMEOUT).await
             };
-            failure = match asked.await {
+            last_failure = match asked.await {
                 Ok(reply::Kind::Admin(reply)) => match reply.token.parse::<ShortToken>() {
                     Ok(token) if token.cluster == table.cluster() => return Ok(token),
                     _ => JoinError::BadAnswer("not a token of this club".into()),
@@ -141,7 +141,7 @@ impl OwnNode<'_> {
                 Err(error) => JoinError::Refused(error.to_string()),
             };
         }
-        Err(failure.into())
+        Err(last_failure.into())
     }
 
     /// Makes the node that has joined with this invite the vault's own node, if the former one is offline. The former

@@ -25,12 +25,13 @@ impl SchemeChoice<'_> {
         state: &State,
     ) -> Result<(), SessionError> {
         let node_count = self.session.inner.cluster.members().ring().len();
-        // If the record is lost, the files matter more, so go on and let the cluster's size decide.
+        // A lost record must not stop the recovery of the files. The cluster's size then decides the scheme.
         if let Some(record) = unless_lost(self.recorded_choice(state).await)? {
             match record {
                 Some(Choice::Fixed(scheme)) if fits_cluster(scheme, node_count) => {
                     self.adopt_choice(Choice::Fixed(scheme))?
                 }
+                // A fixed scheme for which the cluster is now too small becomes automatic.
                 Some(Choice::Fixed(_) | Choice::Auto) => self.adopt_choice(Choice::Auto)?,
                 None => self.adopt_scheme_of_commit(heads, node_count).await?,
             }

@@ -124,8 +124,8 @@ impl<R: Read> ChunkReader<R> {
 
     /// Reads until the buffer is full or the source ends. All batches after the last one are empty.
     pub(super) fn next(&mut self) -> io::Result<ChunkBatch> {
-        // Skip a hole without reading it. This is possible if the buffered bytes are all zeros too. They stay in the
-        // buffer, and count as following the hole, which yields the same bytes.
+        // Skip a hole without reading it, provided that the buffered bytes are all zeros too. They stay in the buffer,
+        // and so are returned after the hole instead of before it, which yields the same bytes.
         if matches!(&self.buffered, Buffered::Buffer(buffer) if is_zeros(&buffer[..self.filled]))
             && let count @ 1.. = (self.skip_zeros)(&mut self.source, CHUNK_MAX, MAX_HOLE_CHUNKS)?
         {
@@ -133,6 +133,7 @@ impl<R: Read> ChunkReader<R> {
                 (0..count).map(|_| HashedChunk { id: self.zeros.get(&self.keys), plain: ZEROS.clone() }).collect();
             return Ok(ChunkBatch { chunks, bytes_read: count * CHUNK_MAX, is_last: false });
         }
+
         let is_first = matches!(self.buffered, Buffered::Head(_));
         let mut buffer = match std::mem::replace(&mut self.buffered, Buffered::Nothing) {
             Buffered::Head(head) => {
@@ -146,13 +147,13 @@ impl<R: Read> ChunkReader<R> {
 
         // Fill the buffer step by step, and cut and hash after each step.
         let mut cuts = Vec::new();
-        let mut from = 0;
+        let mut cut_end = 0;
         let mut bytes_read = std::mem::take(&mut self.uncounted);
         let mut is_last = false;
         // The first chunk has a fixed, short length, so that a file's first bytes are cheap to fetch.
         if is_first {
             cuts.push((seal::chunk_id(&self.keys, &buffer[..CHUNK_FIRST]), 0..CHUNK_FIRST));
-            from = CHUNK_FIRST;
+            cut_end = CHUNK_FIRST;
         }
         while !is_last && self.filled < BUFFER_LEN {
             let unfilled = self.filled..(self.filled + READ_STEP).min(BUFFER_LEN);
@@ -160,22 +161,24 @@ impl<R: Read> ChunkReader<R> {
             is_last = got < unfilled.len();
             self.filled += got;
             bytes_read += got;
-            while let Some(len) = self.chunker.cut(&buffer[from..self.filled], is_last) {
-                let range = from..from + len;
+            while let Some(len) = self.chunker.cut(&buffer[cut_end..self.filled], is_last) {
+                let range = cut_end..cut_end + len;
                 cuts.push((seal::chunk_id(&self.keys, &buffer[range.clone()]), range.clone()));
-                from = range.end;
+                cut_end = range.end;
             }
         }
 
         // Carry the bytes after the last cut over to the next buffer.
         if !is_last {
-            let remainder = &buffer[from..self.filled];
+            let remainder = &buffer[cut_end..self.filled];
             let mut next = POOL.take(BUFFER_LEN);
             next[..remainder.len()].copy_from_slice(remainder);
             self.filled = remainder.len();
             self.buffered = Buffered::Buffer(next);
         }
-        let chunks = if from < BUFFER_LEN / 2 {
+
+        // Chunks that fill less than half of the buffer are copied, so that they do not keep all of it in memory.
+        let chunks = if cut_end < BUFFER_LEN / 2 {
             let copied = |(id, range): (ChunkId, Range<usize>)| HashedChunk {
                 id,
                 plain: Bytes::copy_from_slice(&buffer[range]),

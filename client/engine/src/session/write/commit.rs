@@ -1,9 +1,11 @@
 //! Commits a `Writer`'s changes, which atomically makes them the vault's newest state.
 //!
-//! The order is: store the data, store the tree and the commit, sync this device's counter in the version vector so
-//! that it is never used twice, and write the head to a quorum. Concurrent commits are merged in, so no acknowledged
-//! commit is lost. A concurrent prune may have omitted stripes that the commit needs, so the commit first places
-//! *holds* on them, which make the nodes keep them.
+//! 1. Store the data.
+//! 2. Merge any concurrent commits, so that no acknowledged commit is lost.
+//! 3. If a concurrent prune has omitted stripes that the commit needs, place *holds*, which make the nodes keep them.
+//! 4. Store the trees and the commit object.
+//! 5. Save this device's counter in the version vector, so that it is never used twice.
+//! 6. Write the head to a quorum. If another writer's head supersedes it, go back to step 2.
 //!
 //! A writer's `base` is the state that it last read or committed, and `working` is the one that it will commit. A
 //! *checkpoint* is a commit after which the writer stays open.
@@ -105,30 +107,33 @@ impl Writer {
             session.history().adopt_owners_live_set(&mut self.working, &newest.heads).await;
             guest::drop_adopted_snapshots(self, newest).await?;
         }
+
         let mut new_heads = session.history().heads_to_merge(&newest.heads);
         new_heads.retain(|head| !self.working.includes(head));
         if new_heads.is_empty() {
             return Ok(());
         }
         if !session.is_guest() && new_heads.iter().any(|head| head.is_from_guest()) {
-            // Also merge the guests' former heads, which their current heads have replaced. Once our head includes a
-            // guest's current head, the replicas drop those.
+            // Also merge the guests' former heads, which their current heads have replaced. The replicas drop a guest's
+            // former heads once our head includes its current one.
             let mut former_heads = session.history().former_heads(&newest.heads).await;
             former_heads.retain(|head| !self.working.includes(head));
             new_heads.splice(..0, former_heads);
         }
+
         // The merged trees may have chunks that the deduplication index lacks.
         self.upload.set_index_complete(false);
         let their_trees = session.history().merge(&mut self.upload, &mut self.working, &new_heads).await?;
         // The merge may have changed any directory, so forget the one that was last checked.
         self.checked_dir = bytes::Bytes::new();
-        // If we add nothing to the merged heads, there is nothing to commit, provided that a quorum has them. Without a
-        // quorum, one of those heads may be our own earlier attempt, which too few replicas accepted.
-        let has_quorum = newest.stale.is_none();
+
+        // Commit if we add anything to the merged heads. Also commit if it is uncertain that a quorum has those heads,
+        // since one of them may be our own earlier attempt, which too few replicas accepted.
+        let are_heads_certain = newest.stale.is_none();
         let joins_concurrent_commits = self.working.parents.len() > 1;
         let has_other_trees = tree_ids(&self.working.files, &self.working.snapshots) != their_trees;
         let adds_to_their_state = self.has_moved_data || joins_concurrent_commits || has_other_trees;
-        self.needs_commit = adds_to_their_state || !has_quorum;
+        self.needs_commit = adds_to_their_state || !are_heads_certain;
         Ok(())
     }
 
@@ -195,6 +200,7 @@ async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Co
     let has_fresh_heads = writer.heads_read_at.take().is_some_and(|read_at| read_at.elapsed() < HEADS_MAX_AGE);
     let mut heads_to_merge =
         if has_fresh_heads { None } else { Some(writer.rollback_guard.read_heads(&writer.session).await?) };
+    // Set if a head was acknowledged but a further round follows. It is the result if no attempt is left.
     let mut acknowledged_outcome = None;
     for attempt in 1..=MAX_ATTEMPTS {
         if let Some(heads) = &heads_to_merge {
@@ -205,7 +211,7 @@ async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Co
             return Ok(take_commit_result(writer, outcome));
         }
         if let Some(heads) = &heads_to_merge {
-            counters::include_refused(writer, heads);
+            counters::supersede_refused_head(writer, heads);
         }
         place_holds_if_needed(writer, progress).await?;
         match try_commit(writer, progress).await? {
@@ -214,8 +220,8 @@ async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Co
                 // heads.
                 writer.heads_read_at = (concurrent == 0).then(Instant::now);
                 let outcome = CommitOutcome::Written { concurrent };
-                // This is the end, unless the writer is a guest whose key another computer has used for a commit at the
-                // same instant. That commit's snapshots are then merged, and committed in a further round.
+                // If two computers share a guest's key and have committed at the same instant, the other's snapshots
+                // are merged here, and need a further round.
                 let must_commit_again = guest::merge_twin_heads(writer).await;
                 if !must_commit_again {
                     return Ok(take_commit_result(writer, outcome));
@@ -234,8 +240,8 @@ async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Co
     }
 }
 
-/// Places holds if the newest live set may omit some of the commit's stripes. The flag that asks for them stays set
-/// until that has succeeded, because a failed checkpoint may be retried.
+/// Places holds if the newest live set may omit some of the commit's stripes. After a failure `needs_holds` stays set,
+/// because a failed checkpoint may be retried.
 async fn place_holds_if_needed(writer: &mut Writer, progress: &Progress) -> Result<(), SessionError> {
     writer.working.needs_holds |= writer.upload.take_reused_after_prune();
     if writer.working.needs_holds {
@@ -296,8 +302,10 @@ fn save_seen_state(writer: &mut Writer) -> Result<(), SessionError> {
     writer.session.history().record_vector_as_seen(&vector, time_ms)
 }
 
-/// Saves the two things that checkpoints defer: the newest seen state, and that all heads sent under the writer's
-/// counter were acknowledged. Without the latter, the next writer must start a new entry in the version vector.
+/// Saves the two things that checkpoints defer:
+///
+/// - The newest state that this device has seen.
+/// - The writer's counter, marked as acknowledged. The next writer would otherwise start a new version vector entry.
 fn save_deferred_state(writer: &mut Writer) -> Result<(), SessionError> {
     save_seen_state(writer)?;
     if let Some(counter) = writer.unsaved_counter.take() {

@@ -3,13 +3,15 @@
 //! The *chunk index*, a part of the local catalog, maps chunk ids to their locations. This module fills it from the
 //! vault's trees, and finds lost stripes so that their chunks are uploaded again rather than referenced.
 //!
-//! A prune deletes stripes without updating the index. Each prune publishes a numbered *live set*, the list of the
-//! stripes that stay. So the index records under which live set each stripe was known to be needed. If that was number
-//! 4 and the newest is 5, the stripe's chunks are reused only if live set 5 lists it.
+//! A prune deletes stripes without updating the index. So the index records under which live set each stripe was known
+//! to be needed. If that was number 4 and the newest is 5, the stripe's chunks are reused only if live set 5 lists it.
 //!
-//! A job first calls `load_chunk_index`, or `audit_known_chunks` to have the nodes prove that they hold the shards of
-//! every stripe (an *audit*). It may then call `avoid_lost`, which searches for lost stripes only after a sign of loss.
-//! By default the writer asks the nodes before it reuses a stripe, and `skip_reuse_checks` turns that off.
+//! | entry point | effect |
+//! |---|---|
+//! | `load_chunk_index` | opens and fills the index. A job calls this first |
+//! | `audit_known_chunks` | does the same, and has the nodes prove that they hold every stripe (an *audit*) |
+//! | `avoid_lost` | searches for lost stripes, but only after a sign of loss |
+//! | `skip_reuse_checks` | stops the writer from asking the nodes before it reuses a stripe |
 //!
 //! The index *covers* a tree node once it has all chunks below that node. A writer's `base` is the state that it last
 //! read or committed.
@@ -108,6 +110,7 @@ pub(crate) async fn avoid_lost(writer: &mut Writer, trees: Vec<Root>) {
         return;
     }
 
+    // Ask about all stripes, unless the only sign is a loss in the sample that `trees` do not use.
     let trees = trees.into_iter().map(|tree| (TreeLabel::Files, tree)).collect();
     let survey = session.reader(&writer.base).with_catalog().survey(trees).await;
     let may_affect_trees =
@@ -193,7 +196,7 @@ pub(in crate::session) async fn open_index(
     let opened = session.inner.executor.run(open).await?;
     let Some(index) = opened.map(Arc::new) else { return Ok(BTreeMap::new()) };
     writer.upload.use_index(index.clone());
-    Ok(adopt_uncommitted(&session, &index).await)
+    Ok(audit_uncommitted_stripes(&session, &index).await)
 }
 
 /// Fetches the live set that a state is based on. The index needs it to ignore chunks in stripes that a prune has
@@ -226,8 +229,10 @@ fn index_all_trees(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError
         let session = &writer.session;
         let (snapshots, _) = session.snapshot_list().readable(base).await?;
         let table = session.cluster().members().table();
+        // Predecessors are the devices of the computers that this one has replaced.
         let mut predecessors = recovery::predecessors(session.folder());
         predecessors.retain(|device| !table.vault_states().distrusts(session.vault_id(), *device));
+        // Index the live files and the trusted snapshots.
         let trusted = snapshots
             .iter()
             .filter(|listed| is_trusted_for_dedup(session, listed, |guest| predecessors.contains(guest)));
@@ -242,9 +247,12 @@ fn index_all_trees(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError
     })
 }
 
-/// Returns whether a snapshot's chunks may be indexed. A thief's snapshot could map a chunk id to wrong bytes. So a
-/// guest's snapshot counts only if this device is that guest, or has taken over from it: the guest is a computer that
-/// this one has replaced, or a retired nightly device.
+/// Returns whether a snapshot's chunks may be indexed. A thief's snapshot could map a chunk id to wrong bytes, so a
+/// guest's snapshot counts only if the guest is one of these:
+///
+/// - a computer that this one has replaced,
+/// - this device itself,
+/// - a nightly device that was retired when its computer began to run the scheduled backups itself.
 fn is_trusted_for_dedup(
     session: &Session,
     listed: &ListedSnapshot,
@@ -257,16 +265,16 @@ fn is_trusted_for_dedup(
 }
 
 /// Audits the stripes of interrupted uploads, whose loss no node would report because they were never committed.
-/// Returns those that are readable, and can be reused.
-async fn adopt_uncommitted(session: &Session, index: &ChunkIndex) -> BTreeMap<StripeId, StripeAudit> {
-    let mut adopted = BTreeMap::new();
+/// Lets the index reuse the readable ones, and returns them.
+async fn audit_uncommitted_stripes(session: &Session, index: &ChunkIndex) -> BTreeMap<StripeId, StripeAudit> {
+    let mut readable = BTreeMap::new();
     for batch in Vec::from_iter(index.uncommitted()).chunks(MAX_STRIPES_PER_REQUEST) {
         let mut unproved = batch.to_vec();
         for _ in 0..MAX_AUDIT_ATTEMPTS {
             let mut silent_nodes = BTreeSet::new();
             let audits = session.cluster().auditor().prove(&unproved, &mut silent_nodes).await;
-            adopted.extend(audits.into_iter().filter(|(_, audit)| has_enough_shards(audit)));
-            unproved.retain(|stripe| !adopted.contains_key(stripe));
+            readable.extend(audits.into_iter().filter(|(_, audit)| has_enough_shards(audit)));
+            unproved.retain(|stripe| !readable.contains_key(stripe));
             // If all nodes have answered, the stripes that are still unproved are gone.
             if silent_nodes.is_empty() {
                 index.remove_stripes(&unproved);
@@ -277,8 +285,8 @@ async fn adopt_uncommitted(session: &Session, index: &ChunkIndex) -> BTreeMap<St
             }
         }
     }
-    index.allow_uncommitted(adopted.keys().copied());
-    adopted
+    index.allow_uncommitted(readable.keys().copied());
+    readable
 }
 
 /// Adds the chunks of trees to the index. It skips subtrees that are already indexed, so an interrupted run loses

@@ -51,17 +51,17 @@ impl UploadDestination {
         header: &SignedHeader,
         shards: &[Bytes],
         live_set: u64,
-        flow: UploadContext<'_>,
+        context: UploadContext<'_>,
     ) -> Result<StripePlacement, SessionError> {
-        let mut until = RetryDeadline::default();
+        let mut deadline = RetryDeadline::default();
         loop {
             // Stop if a revoked device has the current keys.
             self.keyring.ensure_keys_not_exposed()?;
             // `true` means that the next commit adds the stripe to the vault's inventory.
-            match self.cluster.writer().put(header, shards.to_vec(), live_set, true, flow).await {
+            match self.cluster.writer().put(header, shards.to_vec(), live_set, true, context).await {
                 // Retry only if the nodes that do not answer (`away`) would make up the difference.
                 Err(error @ PutError::TooFew { needed, reachable, away, .. })
-                    if reachable + away >= needed && self.outage.has_time(&mut until) =>
+                    if reachable + away >= needed && self.outage.has_time(&mut deadline) =>
                 {
                     tracing::info!(%error, "too few nodes can be reached: retrying the upload");
                     self.outage.pause().await;

@@ -56,8 +56,9 @@ impl CatalogRecording {
             catalog.store_written(&WrittenStripe { stripe, facts: StripeHeaderFields::of(&header), objects: stored });
             let chunks = Vec::from_iter(contents.chunks.iter().map(|chunk| (chunk.clone(), placed(&chunk.pointer))));
             if let Some(index) = index {
+                let covered_objects = if self == Self::FullyIndexed { &objects[..] } else { &[] };
                 // `born` is the number of the newest live set when the stripe was written.
-                index.add_uncommitted(header.born, &chunks, if self == Self::FullyIndexed { &objects } else { &[] });
+                index.add_uncommitted(header.born, &chunks, covered_objects);
             }
         };
         Ok(destination.executor.run(record).await?)

@@ -33,10 +33,10 @@ impl SealerPool {
         &self,
         cluster: &Cluster,
         chunk: &ChunkRef,
-        placed: StripeIdLookup<'_>,
+        id_if_stored: StripeIdLookup<'_>,
     ) -> bool {
         // A stripe of this upload that is still on its way needs no check: it either arrives or fails the upload.
-        let Ok(pointer) = chunk.pointer.resolve(placed) else { return true };
+        let Ok(pointer) = chunk.pointer.resolve(id_if_stored) else { return true };
         if self.is_stripe_readable(cluster, pointer.stripe).await {
             return true;
         }
@@ -87,11 +87,11 @@ impl SealerPool {
         self: &Arc<Self>,
         destination: &UploadDestination,
         mut sealed: SealOutcome,
-        placed: StripeIdLookup<'_>,
+        id_if_stored: StripeIdLookup<'_>,
     ) -> Result<SealOutcome, SessionError> {
         // Each round rules out one of the stripes that have the chunk.
         while let SealOutcome::Known { chunk, plain } = &sealed
-            && !self.confirm_readable(&destination.cluster, chunk, placed).await
+            && !self.confirm_readable(&destination.cluster, chunk, id_if_stored).await
         {
             let sealers = self.clone();
             let hashed = HashedChunk { id: chunk.id, plain: plain.clone() };

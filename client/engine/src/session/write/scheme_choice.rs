@@ -4,13 +4,16 @@
 //! `scheme/auto`. Layout: FORMAT.md, "Scheme". Each device also has a choice in its local settings. Normally it adopts
 //! the record. If the user has chosen anew on this device, its next commit updates the record instead.
 //!
-//! Older programs ignore the record. They copy the scheme of the newest commit's stripe into the settings instead. That
-//! is the *metadata scheme*, with as many shards but more parity: 2+6 for 4+4, for example. It takes more space, so a
-//! newer program on the same device does not treat it as the user's choice.
+//! | function | returns |
+//! |---|---|
+//! | `chosen` | the user's fixed scheme, if there is one |
+//! | `Session::scheme` | that scheme, or else the one that the *planner* picks for the cluster's nodes |
+//! | `effective` | the scheme that a writer can use with the nodes that are up now |
+//! | `header_scheme` | the scheme that the writer's stripe headers name |
 //!
-//! Without a fixed choice, the *planner* (`SchemePlanner`) picks a scheme for the cluster's nodes. `Session::scheme` is
-//! the scheme that the choice yields, `effective` is what a writer can use with the nodes that are up now, and
-//! `header_scheme` is what its stripes are signed with.
+//! Older programs ignore the record, and copy the scheme of the newest commit's stripe into the settings. That is the
+//! *metadata scheme*, with as many shards but more parity: 2+6 for 4+4, for example. It takes more space, so it must
+//! not be mistaken for the user's choice.
 
 use bytes::Bytes;
 use potluck_proto::capacity::planner::{SchemePlanner, failures_tolerated, narrow_scheme};
@@ -68,8 +71,8 @@ impl Session {
     }
 }
 
-/// Whether a `scheme` in the settings looks like the metadata scheme that an older program has copied, given the
-/// `recorded` choice. For auto, any cluster size up to `node_count` may have been the source.
+/// Whether a `scheme` in the settings is the metadata scheme of the `recorded` choice, so that an older program has
+/// probably copied it. If that choice is auto, the automatic schemes of all cluster sizes up to `node_count` are tried.
 fn is_copied_metadata_scheme(scheme: Scheme, recorded: Choice, node_count: usize) -> bool {
     let automatic_schemes = |size| {
         let planner = SchemePlanner::for_identical_nodes(size, ASSUMED_UPTIME);
@@ -89,7 +92,7 @@ fn is_copied_metadata_scheme(scheme: Scheme, recorded: Choice, node_count: usize
     }
 }
 
-/// Returns the choice that a guest adopts after reading the vault's record, or `None` if its settings stay unchanged. A
+/// Returns the choice that a guest saves after reading the vault's record, or `None` if its settings stay unchanged. A
 /// guest cannot record a choice, so a fixed one that its user has made lasts only until the record changes.
 fn choice_for_guest(settings: &home::VaultSettings, recorded: Choice) -> Option<Choice> {
     match LastSeenRecord::from_settings(settings) {
@@ -99,7 +102,7 @@ fn choice_for_guest(settings: &home::VaultSettings, recorded: Choice) -> Option<
     }
 }
 
-/// Like `choice_for_guest`, for any other device. It keeps a choice that it has yet to record.
+/// Like `choice_for_guest`, for any other device. It adopts the record, unless it has a choice of its own to record.
 fn choice_for_owner(settings: &home::VaultSettings, recorded: Choice, node_count: usize) -> Option<Choice> {
     let has_unrecorded_choice = match LastSeenRecord::from_settings(settings) {
         LastSeenRecord::NewChoicePending => true,
@@ -157,8 +160,10 @@ impl SchemeChoice<'_> {
         })
     }
 
-    /// Returns the scheme for a writer that opens now. The planner's scheme gets less parity while too few nodes are up
-    /// and have free space. An explicit choice loses parity shards if the cluster has shrunk, but at most half of them.
+    /// Returns the scheme for a writer that opens now.
+    ///
+    /// - The planner's scheme gets less parity while too few nodes are up and have free space.
+    /// - A fixed scheme loses parity shards if the cluster has shrunk, but at most half of them.
     #[must_use]
     pub fn effective(self) -> Scheme {
         let cluster = self.session.cluster();
@@ -201,6 +206,7 @@ impl SchemeChoice<'_> {
 
     /// The choice recorded in the vault, or `None` if only older programs have written.
     pub(in crate::session) async fn recorded_choice(self, state: &State) -> Result<Option<Choice>, SessionError> {
+        // This reader scans the snapshot tree instead of the live files.
         let reader = self.session.reader(&State { root: state.snapshots.clone(), ..state.clone() });
         let mut scan = reader.scan(KEY_PREFIX.into());
         // Two devices may have recorded a choice concurrently. An explicit scheme sorts first and wins.
@@ -236,7 +242,7 @@ pub(super) async fn stage_choice(writer: &mut Writer) -> Result<(), SessionError
     let node_count = session.inner.cluster.members().ring().len();
     let user_choice = user_choice(&settings, recorded, node_count);
     let choice = user_choice.unwrap_or(Choice::Auto);
-    // If the user never chose on this device, the record of other devices stands.
+    // Replace the records by this choice. If this device has no choice, an existing record stays.
     if user_choice.is_some() || recorded.is_none() {
         let new_key = Bytes::from([KEY_PREFIX, &choice.name()].concat());
         let removals = record_keys.into_iter().filter(|key| *key != new_key).map(|key| (key, None));
@@ -247,9 +253,8 @@ pub(super) async fn stage_choice(writer: &mut Writer) -> Result<(), SessionError
     Ok(())
 }
 
-/// Returns the choice in this device's settings, whether the user made it here or the device adopted it. Settings that
-/// only older programs have written count as a choice only if they have a fixed scheme that was not copied from a
-/// commit.
+/// Returns the choice in this device's settings, whether the user made it here or the device adopted it. If only older
+/// programs have written the settings, they count only if they have a fixed scheme that is no copied metadata scheme.
 fn user_choice(settings: &home::VaultSettings, recorded: Option<Choice>, node_count: usize) -> Option<Choice> {
     if !matches!(LastSeenRecord::from_settings(settings), LastSeenRecord::Never) {
         return Some(Choice::from_fixed_scheme(settings.scheme));

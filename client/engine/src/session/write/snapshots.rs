@@ -57,8 +57,13 @@ pub struct UnreadableRecords {
     pub(crate) undecodable_keys: Vec<Bytes>,
 }
 
-/// Returns the newest snapshot. It prefers a backup to a snapshot of the live files, then a trusted device, then a time
-/// that is not in the future, then a complete backup.
+/// Returns the snapshot that counts as the latest. It prefers, in this order:
+///
+/// 1. a backup to a snapshot of the live files,
+/// 2. a trusted device,
+/// 3. a time that is not in the future,
+/// 4. a complete backup,
+/// 5. the newest.
 #[must_use]
 pub fn latest(
     listed: &[ListedSnapshot],
@@ -147,7 +152,7 @@ impl SnapshotList<'_> {
         skips_lost_parts: bool,
     ) -> Result<(Vec<ListedSnapshot>, UnreadableRecords), SessionError> {
         let decode = |key: &Bytes, entry: &Entry| Ok(snapshot_in(entry)?.map(|snapshot| self.to_listed(key, snapshot)));
-        let (mut listed, unlisted) = self.list_records(state, "", skips_lost_parts, decode).await?;
+        let (mut listed, unreadable) = self.list_records(state, "", skips_lost_parts, decode).await?;
         // Key order is not time order: guests have their own folders, and a clock may have been set back.
         let now_ms = self.session.now_ms();
         listed.sort_by_key(|listed| listed.snapshot.made_ms(now_ms));
@@ -160,7 +165,7 @@ impl SnapshotList<'_> {
                 (listed.snapshot.made_ms(now_ms), listed.snapshot.files.as_ref().map(|root| root.count))
             });
         }
-        Ok((listed, unlisted))
+        Ok((listed, unreadable))
     }
 
     fn to_listed(self, key: &Bytes, snapshot: Snapshot) -> ListedSnapshot {
@@ -206,18 +211,18 @@ impl SnapshotList<'_> {
         let reader = self.session.reader(state);
         let mut scan = tree::Scan::new(&self.session.inner.keys, &state.snapshots, prefix.into());
         let mut records = Vec::new();
-        let mut unlisted = UnreadableRecords::default();
+        let mut unreadable = UnreadableRecords::default();
         loop {
             match scan.next(&reader).await.map_err(SessionError::from) {
                 // Jump over the markers of guests' forgotten snapshots, of which there may be thousands.
                 Ok(Some((key, _))) if tombstones::is_tombstone(&key) => scan.seek(tombstones::END_KEY.into()),
                 Ok(Some((key, entry))) => match decode(&key, &entry) {
                     Ok(record) => records.extend(record),
-                    Err(_) => unlisted.undecodable_keys.push(key),
+                    Err(_) => unreadable.undecodable_keys.push(key),
                 },
-                Ok(None) => return Ok((records, unlisted)),
+                Ok(None) => return Ok((records, unreadable)),
                 Err(error) => match scan.skip() {
-                    Some(subtree) if skips_lost_parts => unlisted.lost_entries += subtree.entries,
+                    Some(subtree) if skips_lost_parts => unreadable.lost_entries += subtree.entries,
                     _ => return Err(error),
                 },
             }

@@ -5,10 +5,14 @@
 //! for a list of chunks, 2 for a list of lists, and so on. Chunks and lists that did not change are referenced again,
 //! unread. A chunk that changed in part is fetched.
 //!
-//! The new content is given as a sequence of *spans*. A file may stay open in the mount while another device replaces
-//! and prunes its stored version. A chunk of such a version is then reused at its new location if the vault still has
-//! it, or else fetched from the nodes' trash and stored again. If that fails too, it becomes zeros, provided that the
-//! user accepts the loss (see `SalvageOptions`).
+//! The entry point is `splice`, which takes the new content as a sequence of *spans*.
+//!
+//! A file may stay open in the mount while another device replaces and prunes its stored version. Each chunk of such a
+//! version is then, in order of preference:
+//!
+//! 1. reused at its new location, if the vault still has it,
+//! 2. fetched from the nodes' trash and stored again,
+//! 3. replaced by zeros, if the user accepts the loss (see `SalvageOptions`).
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,8 +32,8 @@ use crate::vault::entry::{ChunkRef, Content, Entry, LIST_DEPTH_LIMIT};
 /// Most fetched bytes that wait in memory.
 const FETCHED_LIMIT: usize = 16 << 20;
 
-/// A shorter chunk is merged with the bytes that follow it, if it is still in memory. A log file would otherwise get a
-/// tiny chunk with each commit.
+/// A chunk below this length at the end of a span is merged with the bytes that follow it, if it is still in memory. A
+/// log file would otherwise get a tiny chunk with each commit.
 const SHORT_CHUNK_LEN: u64 = 64 << 10;
 
 /// A whole file's list is reused in a concatenation only below this depth, which leaves levels for the lists above it.
@@ -47,7 +51,7 @@ enum ShortChunk {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Liveness {
     Alive,
-    Pruned,
+    MaybePruned,
 }
 
 /// The result of asking the nodes about a stripe.
@@ -225,7 +229,7 @@ impl<'a, 'b> Splice<'a, 'b> {
 
     /// Appends a range of the stored version, reusing whole chunk lists where possible.
     async fn append_stored_range(&mut self, stored: StoredVersion<'_>, range: Range<u64>) -> Result<(), SessionError> {
-        let liveness = if stored.is_alive { Liveness::Alive } else { Liveness::Pruned };
+        let liveness = if stored.is_alive { Liveness::Alive } else { Liveness::MaybePruned };
         let mut file_parts = FileParts::new(stored.entry, range.clone());
         let mut remaining = range.end - range.start;
         while remaining > 0 {
@@ -281,14 +285,18 @@ impl<'a, 'b> Splice<'a, 'b> {
                 return Ok(());
             }
         };
+
+        // A chunk that may be pruned is alive if the vault has it at a new location.
         let relocated = match liveness {
             Liveness::Alive => None,
-            Liveness::Pruned => self.salvage.locations.and_then(|locations| locations.chunk(&chunk)).cloned(),
+            Liveness::MaybePruned => self.salvage.locations.and_then(|locations| locations.chunk(&chunk)).cloned(),
         };
         let (chunk, liveness) = match relocated {
             Some(relocated) => (relocated, Liveness::Alive),
             None => (chunk, liveness),
         };
+
+        // Reference the chunk again if possible.
         let inner = self.writer.session.inner.clone();
         let merges_with_next = short_chunk == ShortChunk::MergeWithNext
             && chunk.size < SHORT_CHUNK_LEN
@@ -301,6 +309,8 @@ impl<'a, 'b> Splice<'a, 'b> {
         {
             return self.reuse(chunk, 0).await;
         }
+
+        // Otherwise fetch the bytes, which are then uploaded with their neighbours.
         if self.pending.fetched_bytes >= FETCHED_LIMIT {
             self.upload_pending().await?;
         }
@@ -332,9 +342,10 @@ impl<'a, 'b> Splice<'a, 'b> {
         // An unreadable chunk is lost for good if a complete search of the vault found no new location for it, or if
         // all nodes answer and it still cannot be read.
         let is_dropped =
-            liveness == Liveness::Pruned && self.salvage.locations.is_some_and(ChunkLocations::is_complete);
+            liveness == Liveness::MaybePruned && self.salvage.locations.is_some_and(ChunkLocations::is_complete);
         let is_lost_for_good = is_dropped || self.writer.session.cluster().down_or_failed_nodes().is_empty();
-        if !(self.salvage.accepts_loss && is_loss(&error) && is_lost_for_good) {
+        let may_zero_fill = self.salvage.accepts_loss && is_loss(&error) && is_lost_for_good;
+        if !may_zero_fill {
             return Err(error);
         }
         self.salvage.lost_bytes += len;
@@ -353,6 +364,7 @@ impl<'a, 'b> Splice<'a, 'b> {
         let mut pending = std::mem::take(&mut self.pending);
         match pending.parts.iter().map(|(_, len)| len).sum() {
             0 => Ok(()),
+            // A few bytes become a single chunk. Anything longer is chunked like a file.
             1..SHORT_CHUNK_LEN => {
                 let inner = self.writer.session.inner.clone();
                 let mut plain = Vec::new();

@@ -19,7 +19,7 @@ use crate::vault::{NodeStore, VaultError};
 
 const KEY_PREFIX: &str = "unpublished/";
 
-/// Bytes of a record's key before the file's path: the folder, two numbers of 16 digits and their separators.
+/// Bytes of a record's key before the file's path. A key is `unpublished/TIME-VERSION/PATH`, with 16 digits a number.
 const KEY_HEADER_LEN: usize = KEY_PREFIX.len() + 2 * 17;
 
 /// After this time without a write, a prune assumes that the mount's computer is gone.
@@ -69,7 +69,9 @@ impl UnpublishedUpload {
                 Ok(Some((key, entry))) => records.push(Self { key, entry }),
                 Ok(None) => return Ok(records),
                 // Skip the unreadable subtree. A prune finds the same loss, and continues only if the user accepts it.
-                Err(error) => _ = scan.skip().ok_or(error)?,
+                Err(error) => {
+                    scan.skip().ok_or(error)?;
+                }
             }
         }
     }

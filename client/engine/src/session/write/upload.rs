@@ -134,8 +134,9 @@ pub(in crate::session) type MoveTask = JoinHandle<Result<ReadyChunk, SessionErro
 
 impl Upload {
     /// Creates an upload whose stripes are coded and signed with `header_scheme`, while space is accounted by `scheme`.
-    /// The two differ only in a cluster of two nodes, where the header allows for a third copy that repair adds once a
-    /// third node joins.
+    ///
+    /// The two differ only in a cluster of two nodes. There a 1+1 stripe's header may say 1+2, so that repair can add a
+    /// third copy once a third node joins.
     pub(super) fn new(
         destination: UploadDestination,
         signer: pack::StripeSigner,
@@ -252,8 +253,8 @@ impl Upload {
     /// Closes a lane's open stripe and starts placing it. Waits while too many stripes are in flight.
     async fn close_stripe(&mut self, kind: LaneKind, next: NextStripe) -> Result<(), SessionError> {
         let data_len = self.lane(kind).packer.open_len();
-        // Stop here if a stripe has failed, rather than wait for permits. The condition is always met, so this only
-        // checks.
+        // Stop here if a stripe has failed, rather than wait for permits. This call does not wait, but only returns
+        // that failure.
         self.tracker.wait(|_| Some(())).await?;
         let ended = |_| SessionError::Internal("the upload has ended".into());
         let uplink_permit = Mutex::new(Some(self.uplink_permits.clone().acquire_owned().await.map_err(ended)?));
@@ -268,6 +269,8 @@ impl Upload {
         });
         // Reap finished tasks.
         while self.tasks.try_join_next().is_some() {}
+
+        // Code and place the stripe in a task, which holds the permits.
         let destination = self.destination.clone();
         let signer = self.signer.clone();
         let tracker = self.tracker.clone();
@@ -311,8 +314,8 @@ impl Upload {
 
     /// Flushes everything except an open metadata stripe of at most `max_unflushed` bytes.
     async fn flush_except(&mut self, max_unflushed: usize, progress: &Progress) -> Result<(), SessionError> {
-        for (kind, min_len) in [(LaneKind::Data, 0), (LaneKind::Metadata, max_unflushed)] {
-            if self.lane(kind).packer.open_len() > min_len {
+        for (kind, max_open_len) in [(LaneKind::Data, 0), (LaneKind::Metadata, max_unflushed)] {
+            if self.lane(kind).packer.open_len() > max_open_len {
                 self.close_stripe(kind, NextStripe::NoneYet).await?;
             }
         }
@@ -335,8 +338,8 @@ impl Upload {
         self.signer.live_set_number = live_set;
     }
 
-    /// Stops deduplicating against the chunks seen so far. The upload must have no index, because this clears
-    /// `was_pruned`, and an index would still offer chunks from before the prune.
+    /// Stops deduplicating against the chunks seen so far, so that no chunk from before a prune is reused. Call it only
+    /// on an upload without an index, because an index would still offer such chunks.
     pub(super) fn forget_chunks(&mut self) {
         self.sealer_pool.remembered.lock().clear();
         self.was_pruned = false;

@@ -90,8 +90,8 @@ pub struct Writer {
     pub(in crate::session) changes: BTreeMap<Bytes, Option<Entry>>,
     /// A guest's changes to its snapshots since its last commit.
     pub(super) guest_snapshot_changes: BTreeMap<Bytes, Option<Entry>>,
-    /// The directory of the last added entry. Neither it nor any ancestor is a file, so `check_put` need not look them
-    /// up again.
+    /// The directory of the last added entry, or empty. Neither it nor any ancestor is a file, so `check_put` need not
+    /// look them up again.
     pub(super) checked_dir: Bytes,
     /// The totals of the checkpoints so far.
     pub(super) checkpoint_totals: Option<CommitResult>,
@@ -136,8 +136,10 @@ pub(in crate::session) async fn writer(session: &Session) -> Result<Writer, Sess
 }
 
 /// Opens a writer for a vault whose newest state is lost. Its commit abandons the `lost` heads, and any newer state
-/// that only this device remembers. Warn the user first. The last live set may be lost too, so continue with
-/// `hold_all`, which makes the nodes keep all needed stripes, and with `prune`, which publishes a new live set.
+/// that only this device remembers. Warn the user first.
+///
+/// The last live set may be lost too. So continue with `hold_all`, which makes the nodes keep all needed stripes, and
+/// with `prune`, which publishes a new live set.
 pub(crate) fn writer_abandoning<'a>(
     session: &'a Session,
     lost: &'a LostState,
@@ -343,7 +345,7 @@ impl Writer {
         }
         let mut scan = tree::Scan::new(&self.session.inner.keys, &self.working.files, dir.clone());
         while let Some((key, _)) = scan.next(&self.upload).await? {
-            // Any buffered change in this directory is a removal.
+            // Only removals are buffered in this directory, so a key without a buffered change still exists.
             if !self.changes.contains_key(&key) {
                 return Ok(true);
             }
@@ -424,12 +426,12 @@ async fn upload_and_put<R: Read + Send + 'static>(
     source: PreparedSource<R>,
     progress: &Progress,
 ) -> Result<UploadStats, SessionError> {
-    let (mut entry, stored) = writer.upload.upload_file(source, old.as_ref(), progress).await?;
+    let (mut entry, stats) = writer.upload.upload_file(source, old.as_ref(), progress).await?;
     entry.mode = meta.mode;
     entry.mtime_ns = meta.mtime_ns;
     writer.change(key, Some(entry)).await?;
     Progress::add(&progress.files, 1);
-    Ok(stored)
+    Ok(stats)
 }
 
 fn path_text(path: &[u8]) -> String {

@@ -219,9 +219,8 @@ impl Fetcher {
         let stripe = run.first()?.stripe;
         let start = run.first()?.range().start;
         let end = run.iter().map(|pointer| pointer.range().end).max()?;
-        // Fetch the stripe's header separately. A read that has to find the header would also fetch the first block,
-        // which is of no use here. Skip this if a read of the stripe has just failed, because looking for the header
-        // would fail slowly too.
+        // A read that does not know the stripe's header fetches the first block with it. If the run begins after that
+        // block, fetch the header alone first. Skip this after a failed read of the stripe, as it would fail slowly.
         if start >= BLOCK_LEN as u64 && !self.has_just_failed(&stripe) {
             self.cluster.reader().header(stripe).await.ok()?;
         }

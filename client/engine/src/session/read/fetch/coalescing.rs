@@ -163,7 +163,7 @@ impl AreaPolicy {
         } else {
             stats.fetched_directly += len;
         }
-        // Without enough small reads, the area is fetched only if the credit pays for it.
+        // Try to fetch the whole area. That is free after enough small reads, and otherwise needs credit.
         let reason = if stats.small_reads >= SMALL_READS_PER_FETCH {
             FetchReason::ManySmallReads
         } else {
@@ -210,18 +210,18 @@ pub(super) struct ReadCoalescer {
     cluster: Cluster,
     keys: VaultKeys,
     disk: Arc<DiskCache>,
-    areas: Mutex<AreaPolicy>,
+    policy: Mutex<AreaPolicy>,
 }
 
 impl ReadCoalescer {
     pub(super) fn new(cluster: Cluster, keys: VaultKeys, disk: Arc<DiskCache>) -> Arc<Self> {
-        Arc::new(Self { cluster, keys, disk, areas: Mutex::new(AreaPolicy::new()) })
+        Arc::new(Self { cluster, keys, disk, policy: Mutex::new(AreaPolicy::new()) })
     }
 
     /// Reports that a whole file or a tree node of `len` bytes must be fetched. Small ones indicate a folder traversal,
-    /// and earn credit. The first chunk of a large file is small too, but must not be reported.
+    /// and earn credit. Do not report single chunks, because those of a large file are small too.
     pub(super) fn report_needed_fetch(&self, len: u64) {
-        self.areas.lock().earn(if len <= SMALL_READ_LEN { CREDIT_PER_BYTE * len } else { 0 });
+        self.policy.lock().earn(if len <= SMALL_READ_LEN { CREDIT_PER_BYTE * len } else { 0 });
     }
 
     /// Reads a range of a stripe as far as whole areas cover it. Returns the range's parts in order.
@@ -243,16 +243,16 @@ impl ReadCoalescer {
     /// Earns credit for the bytes that a read has taken from fetched areas. If the credit pays for an area, starts a
     /// task that spends it around the area where the read has ended, unless such a task is running.
     fn earn_and_spend_credit(self: &Arc<Self>, served_bytes: u64, read_end: AreaKey) {
-        let mut areas = self.areas.lock();
-        areas.earn(CREDIT_PER_SERVED_BYTE * served_bytes);
-        if areas.credit < AREA_LEN || areas.is_spending {
+        let mut policy = self.policy.lock();
+        policy.earn(CREDIT_PER_SERVED_BYTE * served_bytes);
+        if policy.credit < AREA_LEN || policy.is_spending {
             return;
         }
-        areas.is_spending = true;
+        policy.is_spending = true;
         let coalescer = self.clone();
         tokio::spawn(async move {
             coalescer.fetch_around(read_end).await;
-            coalescer.areas.lock().is_spending = false;
+            coalescer.policy.lock().is_spending = false;
         });
     }
 
@@ -262,8 +262,9 @@ impl ReadCoalescer {
         let len = range.end - range.start;
         let start = (range.start - number * AREA_LEN) as usize;
         let range_in_area = start..start + len as usize;
+        // The disk cache falls back to this future.
         let from_fetched_area = Box::pin(async {
-            let fetch = self.areas.lock().fetch_for_read(key, len, kind).ok_or(NotCoalesced)?;
+            let fetch = self.policy.lock().fetch_for_read(key, len, kind).ok_or(NotCoalesced)?;
             let area = self.load(key, &fetch, NO_LEAD).await.ok_or(NotCoalesced)?;
             let bytes = area.get(range_in_area.clone()).ok_or(NotCoalesced)?;
             Ok::<_, NotCoalesced>(area.slice_ref(bytes))
@@ -286,9 +287,10 @@ impl ReadCoalescer {
         let mut area_numbers = Vec::from_iter(0..area_count);
         // The areas after the center come first, because most programs read forwards.
         area_numbers.sort_by_key(|number| (*number < center, number.abs_diff(center)));
+        // Each further area gets more lead, and so a lower priority.
         for (lead_in_areas, number) in (1..).zip(area_numbers) {
             let key = (stripe, number);
-            if self.areas.lock().has_fetch(key) {
+            if self.policy.lock().has_fetch(key) {
                 continue;
             }
             let is_on_disk = self.disk.check_and_prefetch(self.cache_cipher(key)).await;
@@ -296,9 +298,9 @@ impl ReadCoalescer {
                 continue;
             }
             // A read may have started a fetch while the disk was checked.
-            let mut areas = self.areas.lock();
-            if !areas.has_fetch(key)
-                && let Some(fetch) = areas.start_fetch(key, FetchReason::Speculative)
+            let mut policy = self.policy.lock();
+            if !policy.has_fetch(key)
+                && let Some(fetch) = policy.start_fetch(key, FetchReason::Speculative)
             {
                 let coalescer = self.clone();
                 tokio::spawn(async move { coalescer.load(key, &fetch, lead_in_areas * AREA_LEN).await });

@@ -25,8 +25,8 @@ use crate::vault::content::FilePart;
 use crate::vault::entry::Entry;
 
 /// Only this many reads at the front of the queue are decrypted; later ones wait in their receive buffers. Decrypting
-/// allocates new memory, while the receive buffer returns to a pool and is not freed. So decrypting everything at once
-/// would double the window's memory.
+/// them all at once would double the window's memory, because the plaintext needs new memory, while a receive buffer
+/// only returns to its pool.
 const DECRYPTED_AHEAD: usize = 3;
 
 /// A read of fewer bytes is decrypted at once, as it may keep a much larger receive buffer alive.
@@ -161,15 +161,19 @@ impl FileStream {
     /// Waits for the oldest read in the queue, and moves its results to `ready`. Returns false if the queue is empty.
     /// Cancel-safe.
     async fn dequeue_oldest(&mut self) -> Result<bool, SessionError> {
+        // A fetch stays in the queue until it has finished, so that a cancelled call loses nothing.
         if let Some(QueuedRead::Fetching { cost, task }) = self.queue.front_mut() {
             let items = (&mut task.0).await.map_err(|error| SessionError::Internal(error.to_string()))?;
-            self.window_used = self.window_used - *cost + items.iter().flatten().map(Bytes::len).sum::<usize>();
+            // Replace the estimated cost by the bytes that have arrived.
+            let arrived_bytes = items.iter().flatten().map(Bytes::len).sum::<usize>();
+            self.window_used = self.window_used - *cost + arrived_bytes;
             self.ready.extend(items);
         }
         match self.queue.pop_front() {
             None => return Ok(false),
             Some(QueuedRead::Ready(bytes)) => self.ready.push_back(Ok(bytes)),
             Some(QueuedRead::Unlocatable(unreadable)) => self.ready.push_back(Err(unreadable)),
+            // Its items were moved above.
             Some(QueuedRead::Fetching { .. }) => {}
         }
         self.dequeued_count.send_modify(|count| *count += 1);

@@ -71,6 +71,7 @@ struct ClaimedGroup {
 
 struct Prefetcher {
     file: FileReader,
+    /// A clone of the budget's `prefetchers`.
     prefetchers: Arc<()>,
     /// The first file offset that has not been considered for prefetching.
     next_offset: u64,
@@ -115,8 +116,7 @@ impl Prefetcher {
         let keep_behind_bytes = MAX_READ_DISTANCE.min(window);
         self.held.retain(|chunk| chunk.end_offset.saturating_add(keep_behind_bytes) > run.end);
         self.next_offset = self.next_offset.max(run.end);
-        // The chunks of a long run are written to the disk cache past the operating system's page cache, which they
-        // would flood.
+        // A long run would flood the operating system's page cache, so its chunks go to the disk cache by direct I/O.
         let write_mode = if run.is_long() { WriteMode::Direct } else { WriteMode::Buffered };
         while self.next_offset < self.file.size().min(run.end.saturating_add(window)) {
             let lead = self.next_offset - run.end;
@@ -136,7 +136,8 @@ impl Prefetcher {
         BUDGET_BYTES / 2 / prefetcher_count
     }
 
-    /// Claims the next chunks that are adjacent in one stripe.
+    /// Claims the next chunks that are adjacent in one stripe. A `break` below ends only this group, while an early
+    /// `return` leaves `can_continue` false, which stops prefetching for now.
     async fn claim_group(&mut self, window: u64) -> ClaimedGroup {
         let shared = self.file.shared();
         let first_offset = self.next_offset;
@@ -157,6 +158,8 @@ impl Prefetcher {
                 self.next_offset = end_offset;
                 break;
             }
+
+            // Reserve memory for the chunk, hold its slot, and claim it.
             let Ok(cost) = u32::try_from(window_cost(chunk.size)) else { return group };
             let Ok(permit) = shared.read_ahead_budget.bytes.clone().try_acquire_many_owned(cost) else { return group };
             let permit = Arc::new(permit);

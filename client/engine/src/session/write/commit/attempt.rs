@@ -33,11 +33,13 @@ pub(super) enum Attempt {
     Superseded(Vec<SignedHead>),
 }
 
-/// Makes one attempt to write the tree, the commit and the head.
+/// Makes one attempt to write the trees, the commit and the head.
 pub(super) async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Attempt, SessionError> {
     let inner = writer.session.inner.clone();
     // Include the user's choice of a scheme, if the vault has not recorded it yet.
     scheme_choice::stage_choice(writer).await?;
+
+    // Store the commit object, together with everything that is still buffered.
     let counter = next_counter(writer)?;
     let commit = build_commit(writer, counter);
     let (id, pending) = writer.upload.store(&commit).await?;
@@ -47,6 +49,7 @@ pub(super) async fn try_commit(writer: &mut Writer, progress: &Progress) -> Resu
     // Fail if the replicas have lost the state on which this commit builds.
     writer.rollback_guard.recheck_if_reconnected(&writer.session).await?;
 
+    // Sign the head and send it.
     let root = RootPointer { id, pointer: writer.upload.resolve(&pending).map_err(VaultError::from)? };
     writer.resolve_roots()?;
     let head = sign_head(writer, &commit, &root)?;
@@ -66,8 +69,8 @@ pub(super) async fn try_commit(writer: &mut Writer, progress: &Progress) -> Resu
         }
     };
 
-    // Only now is it certain that no head under this counter is in doubt. One that too few replicas accepted may still
-    // appear, and others may build on it.
+    // The head is acknowledged. On the paths above, the counter stays unacknowledged, because a head that too few
+    // replicas accepted may still appear, and others may build on it.
     writer.unsaved_counter = Some(WriterCounter { is_all_acknowledged: true, ..counter });
     if let Some(sync) = catalog_sync
         && let Ok(Err(error)) = sync.result().await
@@ -81,8 +84,10 @@ pub(super) async fn try_commit(writer: &mut Writer, progress: &Progress) -> Resu
     Ok(Attempt::Acknowledged { concurrent: concurrent.len() })
 }
 
-/// Writes `head` to a quorum, and returns the concurrent heads that the replicas have. If another writer has merged the
-/// head before it was acknowledged, writes theirs instead: ours counts once a quorum has that one.
+/// Writes `head` to a quorum, and returns the concurrent heads that the replicas have.
+///
+/// Another writer may merge our head before it is acknowledged. This then writes that writer's head instead, because
+/// our commit is safe once a quorum has a head that includes it.
 async fn write_head_or_its_merge(
     cluster: &Cluster,
     head: &SignedHead,
@@ -132,9 +137,8 @@ fn sign_head(writer: &Writer, commit: &Commit, root: &RootPointer) -> Result<Sig
 
 /// Saves `counter` as used and unacknowledged, and calls the writer's `before_sending` hook with the commit's stamp.
 fn record_before_sending(writer: &mut Writer, counter: WriterCounter) -> Result<(), SessionError> {
-    // If `unsaved_counter` is set, this writer's previous commit was acknowledged, but the disk still says
-    // "unacknowledged". After a crash the device would start a new entry in the version vector, so no further save is
-    // needed. A guest cannot start a new entry, because its certificate fixes its number, so it must save every count.
+    // Skip the save if the disk still says "unacknowledged" from this writer's previous commit, since a crash then
+    // leads to a new entry anyway. A guest must save every count, because its certificate fixes its entry.
     let is_unacknowledged_on_disk = writer.unsaved_counter.take().is_some();
     if !is_unacknowledged_on_disk || writer.session.is_guest() {
         writer.seat.set_counter(&WriterCounter { is_all_acknowledged: false, ..counter })?;

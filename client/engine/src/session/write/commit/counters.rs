@@ -35,12 +35,12 @@ pub(super) fn next_counter(writer: &Writer) -> Result<WriterCounter, SessionErro
     Ok(counter_after(saved, &writer.working.vector, || inner.with_rng(Rng::next_u64)))
 }
 
-/// Makes the next head supersede an earlier one of ours that most replicas refused, because it did not know of the
-/// newest prune. A replica that had missed the prune may have accepted that head, and would otherwise keep it.
-pub(super) fn include_refused(writer: &mut Writer, newest: &Heads) {
+/// Makes the next head supersede our earlier head, if most replicas refused that one for not knowing the newest prune.
+/// A replica that had missed the prune may have accepted it, and would otherwise keep it.
+pub(super) fn supersede_refused_head(writer: &mut Writer, newest: &Heads) {
     let Some(refused) = writer.refused_counter.take() else { return };
-    // A clone may have used the same counter for a head that was acknowledged. Superseding that head loses nothing only
-    // if it has been merged, and that is certain only if the heads are complete.
+    // A clone may have used the same counter for an acknowledged head, which would be superseded too. So do this only
+    // if the list of heads is complete, since such a head has then been merged.
     let are_heads_complete = newest.stale.is_none();
     if are_heads_complete && writer.working.vector.get(refused.writer_number) < refused.counter {
         writer.working.vector.set(refused.writer_number, refused.counter);
@@ -53,12 +53,13 @@ pub(super) fn head_including(heads: &[SignedHead], counter: WriterCounter) -> Op
     heads.iter().find(|head| !head.is_from_guest() && head.vector.get(counter.writer_number) == counter.counter)
 }
 
-/// Returns the counter for a head built on the state with the version vector `merged`. The saved number continues if
-/// that state includes exactly the heads sent under it. Otherwise `random_number` supplies a new one.
+/// Returns the counter for a head built on the state with the version vector `merged`. The saved writer number is kept
+/// if all its heads were acknowledged, and `merged` has exactly the saved count. Otherwise `random_number` supplies a
+/// new writer number. The counts differ in two cases:
 ///
-/// A state can lack one of our heads, because too few replicas accepted it or the user accepted a rollback. If we kept
-/// the number and that head reappeared, a merge would treat it as an ancestor and its files as deleted. A count in
-/// `merged` above the saved one means that this computer was restored from an older image.
+/// - `merged` is behind: too few replicas accepted one of our heads, or the user accepted a rollback. If we kept the
+///   number and that head reappeared, a merge would treat it as an ancestor and its files as deleted.
+/// - `merged` is ahead: this computer was restored from an older image.
 fn counter_after(
     saved: Option<WriterCounter>,
     merged: &VersionVector,

@@ -8,8 +8,8 @@
 //! normally goes first (see `queue`). A full stripe is *closed*, coded and sent. Until it has an id, a *sequence*
 //! number identifies it.
 //!
-//! A stripe leaves this computer either for its holders, or for a *helper* node that distributes it. A stripe with a
-//! helper costs this computer no bandwidth, so more stripes may be in flight then.
+//! A closed stripe is sent either to its holders, or to a *helper* node that distributes it. Once a helper has it, it
+//! costs this computer no more bandwidth, so further stripes may be in flight.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -66,17 +66,16 @@ struct BulkState {
     /// The stripes in flight that helper nodes are distributing.
     with_helpers: usize,
     /// Whether the last stripe left the uplink at `FAST_UPLINK_RATE` or more.
-    is_fast: bool,
+    is_uplink_fast: bool,
 }
 
 impl BulkState {
     /// Returns whether another stripe may be sent now. A stripe that is not full waits for an idle uplink, and keeps
     /// filling meanwhile.
     fn may_send(&self, reason: SendReason) -> bool {
-        // Only `MAX_SENDING_STRIPES` may be this computer's job. Those with helpers come on top, up to the overall
-        // limit.
+        // Stripes that are with helpers do not count against `MAX_SENDING_STRIPES`, but only against the overall limit.
         let max_in_flight = MAX_STRIPES_IN_FLIGHT.min(MAX_SENDING_STRIPES + self.with_helpers);
-        let may_share_uplink = reason == SendReason::StripeFull && self.is_fast;
+        let may_share_uplink = reason == SendReason::StripeFull && self.is_uplink_fast;
         self.in_flight < max_in_flight && (self.on_uplink == 0 || may_share_uplink)
     }
 }
@@ -126,7 +125,7 @@ impl BulkUploader {
                 in_flight: 0,
                 on_uplink: 0,
                 with_helpers: 0,
-                is_fast: false,
+                is_uplink_fast: false,
             }),
             changed: Notify::new(),
             failure: OnceLock::new(),
@@ -197,7 +196,7 @@ impl BulkUploader {
         state.in_flight += 1;
         state.on_uplink += 1;
         let has_more_stripes =
-            reason == SendReason::StripeFull || state.queue.first(Instant::now(), state.is_fast).is_some();
+            reason == SendReason::StripeFull || state.queue.first(Instant::now(), state.is_uplink_fast).is_some();
         let outgoing = OutgoingStripe { stripe, sequence, data_len, signer: state.signer.clone(), has_more_stripes };
         tokio::spawn(self.clone().send(outgoing));
         true
@@ -211,10 +210,10 @@ impl BulkUploader {
         // Called when the data has left this computer. Only the first call counts.
         let on_sent = |sent_to| {
             if recipient.set(sent_to).is_ok() {
-                let is_fast = data_len as f64 >= FAST_UPLINK_RATE * began.elapsed().as_secs_f64();
+                let is_uplink_fast = data_len as f64 >= FAST_UPLINK_RATE * began.elapsed().as_secs_f64();
                 self.change(|state| {
                     state.on_uplink -= 1;
-                    state.is_fast = is_fast;
+                    state.is_uplink_fast = is_uplink_fast;
                     state.with_helpers += usize::from(sent_to == SentTo::Helper);
                 });
             }
@@ -265,7 +264,7 @@ impl LargeUpload {
     }
 
     fn is_first(&self, state: &BulkState) -> bool {
-        state.queue.first(Instant::now(), state.is_fast) == Some(self.ticket)
+        state.queue.first(Instant::now(), state.is_uplink_fast) == Some(self.ticket)
     }
 
     /// Waits until this file is first in the queue.
@@ -292,6 +291,7 @@ impl LargeUpload {
             SealOutcome::Known { chunk, .. } => return Some(chunk.clone()),
             SealOutcome::New(new) => new,
         };
+        // The same chunk may have been packed since this one was sealed.
         if let Some(known) = sealers.remembered(&new.id) {
             return Some(known);
         }
@@ -326,6 +326,7 @@ impl LargeUpload {
     /// Ends the file, and waits until all its chunks are placed.
     pub(super) async fn finish(&self) -> Result<(), ObjectError> {
         self.bulk.change(|state| state.queue.leave(self.ticket));
+        // `None` means to keep waiting.
         let send_remainder = |state: &mut BulkState| {
             let Some(sequence) = self.last_unplaced_sequence(state) else { return Some(()) };
             let is_in_open_stripe = sequence == state.packer.sequence();

@@ -1,10 +1,13 @@
 //! Uploads a file whose bytes a gateway pushes as they arrive. It is chunked exactly like a file that is read from
 //! disk, so the two deduplicate against each other.
 //!
-//! Chunks are *sealed* (compressed and encrypted), appended to a stripe, and *placed* (stored on the nodes) with it.
-//! Sealing yields a `SealOutcome`: a new chunk, or a duplicate of a stored one. A file of up to `CHUNK_MIN` bytes is a
-//! single chunk, which goes through the `Writer` that all requests share, and is sent with its commit. A *large* file's
-//! chunks go through that writer's *bulk uploader* (see `bulk`), which has stripes of its own.
+//! A gateway calls `write` for each part, and then `finish`. Chunks are *sealed* (compressed and encrypted, unless they
+//! are duplicates), *packed* into a stripe, and *placed* (stored on the nodes). The route depends on the file's size:
+//!
+//! - A tiny file is stored *inline*, in its tree entry.
+//! - A *small* file, of up to `CHUNK_MIN` bytes, is one chunk. It is sent with the commit of the `Writer` that all
+//!   requests share.
+//! - A *large* file goes through that writer's *bulk uploader* (see `bulk`), which has stripes of its own.
 //!
 //! Only the shared writer and its bulk uploader know the file's stripes until a commit references them. So the upload
 //! is *bound* to the writer, and fails if the writer does. `close_on_error` ends the writer after any error but a full
@@ -88,6 +91,7 @@ impl ObjectUpload {
     /// Appends bytes to the file. Waits while the uplink is busy.
     pub fn write<'a>(&'a mut self, mut bytes: &'a [u8]) -> BoxFuture<'a, Result<(), ObjectError>> {
         Box::pin(async move {
+            // A file that outgrows one chunk becomes large, and must wait for a permit.
             if !self.is_large() && self.uncut.len() + bytes.len() > CHUNK_MIN {
                 let permit = tokio::time::timeout(PERMIT_TIMEOUT, self.large_permits.clone().acquire_owned()).await;
                 self.permit = Some(permit.ok().and_then(Result::ok).ok_or(ObjectError::Busy)?);
@@ -137,6 +141,8 @@ impl ObjectUpload {
             Some(binding) => binding,
             None => self.binding.insert(self.shared_writer.binding().await?),
         };
+
+        // Cut and seal on the executor. The buffer moves there, and comes back with the bytes after the last cut.
         let preparer = if is_large { &binding.bulk.preparer } else { &binding.preparer };
         let sealers = preparer.sealers.clone();
         let mut uncut = std::mem::take(&mut self.uncut);
@@ -170,7 +176,7 @@ impl ObjectUpload {
             let was_sending = bulk.is_sending();
             match self.append_placed_and_charge(new_bytes).await {
                 // The quota may only seem full, because the stripes in flight are counted both here and, in part, by
-                // the nodes.
+                // the nodes. So try again once they are placed.
                 Err(ObjectError::Session(_)) if was_sending || bulk.is_sending() => bulk.wait_until_placed().await?,
                 charged => break charged?,
             }
@@ -235,8 +241,8 @@ impl UploadedObject {
             return Ok(entry);
         }
         Box::pin(upload.append_placed_chunks(open)).await?;
-        // A prune during the upload has omitted the file's first stripes from its live set, since no tree referenced
-        // them. The commit must then place holds on them, which make the nodes keep them.
+        // If a prune ran during the upload, its live set omits the file's first stripes, since no tree referenced them.
+        // The commit must then place holds on them, which make the nodes keep them.
         open.writer.working.needs_holds |= open.was_pruned_since(upload.binding()?);
         for chunk in small_file_chunks {
             let packed = open

@@ -65,13 +65,14 @@ impl UploadQueue {
         self.uploads.remove(&ticket);
     }
 
-    /// Returns the ticket whose turn it is. If the uplink `is_fast`, it does not wait for an upload that is still
-    /// receiving.
-    pub(super) fn first(&self, now: Instant, is_fast: bool) -> Option<u64> {
+    /// Returns the ticket whose turn it is: the oldest upload with priority, or else the oldest one. On a slow uplink,
+    /// an upload that is still receiving keeps its position for `REFILL_GRACE_PERIOD`.
+    pub(super) fn first(&self, now: Instant, is_uplink_fast: bool) -> Option<u64> {
         let rank = |(&ticket, entry): (&u64, &QueueEntry)| {
-            let is_eligible = entry.is_waiting || (!is_fast && now < entry.since + REFILL_GRACE_PERIOD);
-            // `false` sorts first, so uploads with priority and overdue ones win, and then the oldest.
-            is_eligible.then_some((entry.priority_turns == 0 && !entry.is_overdue(now), ticket))
+            let is_eligible = entry.is_waiting || (!is_uplink_fast && now < entry.since + REFILL_GRACE_PERIOD);
+            let has_priority = entry.priority_turns > 0 || entry.is_overdue(now);
+            // The smallest rank wins, and `false` sorts first.
+            is_eligible.then_some((!has_priority, ticket))
         };
         self.uploads.iter().filter_map(rank).min().map(|(_, ticket)| ticket)
     }

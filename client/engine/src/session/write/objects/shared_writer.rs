@@ -3,11 +3,11 @@
 //! Callers use the writer one at a time. A commit queues behind those that are already waiting, and so includes their
 //! changes. Work that must not be cancelled halfway runs in spawned tasks, since a caller may disconnect at any time.
 //!
-//! A file's upload spans many requests for the writer. Its chunks lie in stripes that only that writer knows, so the
-//! upload cannot continue with another one. A *binding* therefore ties it to the writer, and keeps the writer open.
+//! A file's upload locks the writer many times. Its chunks lie in stripes that only that writer knows, so the upload
+//! cannot continue with another one. A *binding* therefore ties it to the writer, and keeps the writer open.
 //!
-//! Each writer has one *bulk* uploader for large files, which all its bindings share. So that uploader also serves as
-//! the writer's identity, and records the failure that ends both.
+//! Each writer has exactly one *bulk* uploader, for large files. So a binding's `bulk` also identifies its writer, and
+//! `bulk.failure` holds the error that has ended the writer.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -149,13 +149,14 @@ impl SharedWriter {
         let mut slot = slot.map_err(|_| ObjectError::Busy)?;
         // Drop a writer that has failed.
         slot.take_if(|open| open.binding.failure().is_some());
-        // If callers are waiting for a commit, the writer was refreshed for their changes, and that commit will merge
-        // the newest heads anyway.
+        // A transaction needs the newest heads. If other callers are waiting for a commit, that is covered: the writer
+        // was refreshed for them, and their commit merges the heads again.
         let needs_refresh = |open: &OpenWriter| purpose == WriterUse::Transaction && open.waiting.is_empty();
         if slot.as_ref().is_none_or(needs_refresh) {
             if let Some(error) = self.failure_since(requested_at) {
                 return Err(error);
             }
+            // The task takes the lock along and hands it back, so that it finishes even if this caller disconnects.
             let preparing = tokio::spawn(self.clone().prepare_or_record_failure(slot));
             slot = preparing.await.map_err(|_| ObjectError::Interrupted)??;
         }
@@ -261,7 +262,7 @@ impl SharedWriter {
     /// Returns whether the writer can be closed. If so, no further binding to it is handed out.
     fn try_release(&self, open: &OpenWriter) -> bool {
         let mut newest = self.newest_binding.lock();
-        // Any further reference belongs to an upload or a stripe in progress.
+        // `open` holds one reference to each. Any further one belongs to an upload or a stripe in progress.
         let has_uploads = Arc::strong_count(&open.binding) > 1 || Arc::strong_count(&open.binding.bulk) > 1;
         let is_free = open.binding.failure().is_some() || (!has_uploads && open.waiting.is_empty());
         if is_free {
@@ -271,9 +272,10 @@ impl SharedWriter {
     }
 }
 
-/// Empties the writer's working state (the one that its next commit builds on) if one of the `heads` includes all of
-/// it, so that the next merge starts from that head alone. A prune may have moved data to new stripes, and a merge
-/// would keep the working state's pointers into the old ones. No changes may be waiting for a commit.
+/// Empties the state that the writer's next commit builds on, if one of the `heads` includes all of it. The next merge
+/// then starts from that head alone. Call this only while no changes are waiting for a commit.
+///
+/// Merging with the old state would keep its pointers, although a prune may have moved the data to new stripes.
 fn discard_superseded_state(writer: &mut Writer, heads: &Heads) {
     let our_vector = &writer.working.vector;
     let is_superseded =

@@ -139,8 +139,8 @@ impl Writer {
         replaced: Option<Bytes>,
     ) -> Result<ListedSnapshot, SessionError> {
         flush_draft(self, draft).await?;
-        // The caller may save this draft again after later commits. The draft's tree references old stripes, and a
-        // prune in between may omit them. So each later commit must ask the nodes to keep its stripes.
+        // The caller may save this draft again in a later commit, and a prune in between may omit the old stripes that
+        // the draft references. This flag makes each later commit ask the nodes to keep its stripes.
         self.references_old_chunks = true;
         self.insert_snapshot(guest_author, replaced, Snapshot { files: draft.files.clone(), ..snapshot_fields }).await
     }

@@ -111,14 +111,17 @@ impl Upload {
             }
             PreparedSource::ManyChunks(reader) => reader,
         };
+
+        // Read a batch while earlier ones are being sealed. Pack the oldest once too many are, and all before stopping.
         let mut sealing = VecDeque::new();
         loop {
+            // The reader moves to the executor, and comes back with its batch.
             let batch;
             (batch, reader) = self.destination.executor.run(move || (reader.next(), reader)).await?;
             let batch = batch.map_err(SessionError::Source)?;
             sealing.push_back((self.begin_sealing(batch.chunks), batch.bytes_read));
-            let should_pause = batch.is_last || until.is_some_and(|until| Instant::now() >= until);
-            while (should_pause || sealing.len() >= MAX_SEALING_BATCHES)
+            let should_stop = batch.is_last || until.is_some_and(|until| Instant::now() >= until);
+            while (should_stop || sealing.len() >= MAX_SEALING_BATCHES)
                 && let Some((task, bytes_read)) = sealing.pop_front()
             {
                 let sealed = task.await.map_err(|error| SessionError::Internal(error.to_string()))??;
@@ -127,7 +130,7 @@ impl Upload {
                 // uploaded.
                 Progress::add(&progress.bytes_read, bytes_read as u64);
             }
-            if should_pause {
+            if should_stop {
                 return Ok((!batch.is_last).then_some(PreparedSource::ManyChunks(reader)));
             }
         }
@@ -292,11 +295,12 @@ impl Upload {
         if self.quota_allowance.try_reserve(bytes) {
             return Ok(());
         }
-        // Space may have been freed since we last asked. Wait for stripes in flight, which nodes do not count yet.
+        // Ask the nodes again, since space may have been freed. They count only placed stripes, so first wait for those
+        // in flight.
         self.tracker.wait(|status| (status.pending == 0).then_some(())).await?;
         let UploadDestination { cluster, keys, .. } = &*self.destination;
         let scheme = self.scheme;
-        // Nor do they count the open stripe, and a gateway's large files that are still on their way.
+        // That leaves the open stripe uncounted, and a gateway's large files that are still on their way.
         let uncounted_bytes = self.data.packer.open_len() + self.unplaced_bulk.load(Ordering::Relaxed);
         self.quota_allowance = QuotaAllowance::ask(cluster, keys.vault(), scheme, uncounted_bytes).await;
         if self.quota_allowance.try_reserve(bytes) {

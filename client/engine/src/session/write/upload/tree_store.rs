@@ -47,6 +47,7 @@ impl NodeStore for Upload {
         if self.lane(kind).packer.open_len() >= self.lane(kind).stripe_limit {
             self.close_stripe(kind, NextStripe::Follows).await?;
         }
+        // Try to append the object, until the stripe has space and all stripes that the object points into have ids.
         loop {
             self.collect_stripe_ids();
             let lane = if kind == LaneKind::Metadata { &mut self.metadata } else { &mut self.data };
@@ -87,7 +88,7 @@ impl Upload {
         let location = pointer.resolve(|sequence| self.stripe_id(sequence).or_else(|| newly_coded_id(sequence)))?;
         let is_from_this_upload = matches!(pointer.stripe, StripeRef::Open(_));
         if is_from_this_upload {
-            // The stripe may still be in flight. The tracker only counts those, so wait for all of them.
+            // The stripe may still be in flight. The tracker knows only how many stripes are, so wait for all of them.
             self.tracker.wait(|status| (status.pending == 0).then_some(())).await?;
         }
         Ok(location)

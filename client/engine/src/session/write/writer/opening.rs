@@ -51,6 +51,8 @@ pub(super) async fn open_writer(
     if !session.rights().contains(Rights::WRITE) {
         return Err(SessionError::NoRight("store anything"));
     }
+
+    // Lock a seat, and read the heads.
     let seat = lock_seat(session).await?;
     let mut heads = read_quorum_heads(session, quorum_timeout).await?;
     check_for_rollback(session, &mut heads, state_to_abandon)?;
@@ -60,12 +62,14 @@ pub(super) async fn open_writer(
         state_to_abandon.remove_lost_heads(&mut heads);
     }
 
+    // Load the base, and choose the scheme.
     fail_early_if_too_few_nodes(session, &heads).await?;
     // Besides the current heads, merge those that guests have replaced before any other device merged them.
     let former_heads = if session.is_guest() { Vec::new() } else { session.history().former_heads(&heads.heads).await };
     let mut base = session.history().state_of(&heads).await?;
     let (mut upload, header_scheme) = start_upload(session, &base, live_set).await?;
 
+    // Build the working state.
     let mut to_merge = session.history().heads_to_merge(&heads.heads);
     to_merge.splice(..0, former_heads);
     // With no head or several, there is something to commit even without changes: the first state, or the merge.
@@ -88,7 +92,7 @@ pub(super) async fn open_writer(
     let mut writer = Writer::new(session.clone(), seat, base, rollback_guard, working, upload);
     let is_abandoning = state_to_abandon.is_some();
     writer.needs_commit = needs_commit || is_abandoning;
-    // Abandoning may leave the tree ids unchanged, as moving data does, and the commit must not be skipped for that.
+    // Abandoning may leave the tree ids unchanged. This flag keeps the commit from being skipped for that reason.
     writer.has_moved_data = is_abandoning;
     let has_settled_quorum = heads.stale.is_none();
     writer.heads_read_at = has_settled_quorum.then(Instant::now);
@@ -140,6 +144,8 @@ async fn fail_early_if_too_few_nodes(session: &Session, heads: &Heads) -> Result
     }
     let scheme = session.scheme_choice().effective();
     let Err(refusal) = ensure_enough_nodes_for(session, scheme).await else { return Ok(()) };
+
+    // The refusal stands, unless adopting the vault's record changes the scheme. `start_upload` checks the new one.
     let adopt_recorded =
         async { session.scheme_choice().adopt_recorded(&session.history().state_of(heads).await?).await };
     match tokio::time::timeout(SCHEME_LOOKUP_TIMEOUT, adopt_recorded).await {
@@ -191,12 +197,12 @@ fn prepare_guest_state(
 async fn record_written_scheme(session: &Session, base: &State, scheme: Scheme) -> Result<(), SessionError> {
     let weakest = session.inner.profile().weakest_scheme_in_use.unwrap_or(session.scheme());
     let nodes = session.cluster().members().ring().len();
-    if strength(scheme, nodes) < strength(weakest, nodes) || session.scheme_choice().is_vault_empty(base).await? {
+    let is_weakest_so_far = strength(scheme, nodes) < strength(weakest, nodes);
+    if is_weakest_so_far || session.scheme_choice().is_vault_empty(base).await? {
         session.scheme_choice().record_weakest_scheme(scheme)?;
     }
-    if scheme.k() > session.folder().widest_scheme().map_or(1, Scheme::k)
-        && let Err(error) = session.folder().set_widest_scheme(scheme)
-    {
+    let is_widest_so_far = scheme.k() > session.folder().widest_scheme().map_or(1, Scheme::k);
+    if is_widest_so_far && let Err(error) = session.folder().set_widest_scheme(scheme) {
         tracing::warn!(%error, "the scheme cannot be noted: the next upload tries again");
     }
     Ok(())
