@@ -7,8 +7,9 @@
 //!
 //! A list's *depth* is 1 if it refers to chunks, and otherwise one more than that of its lists. A chunk has depth 0.
 //!
-//! Lists are read and written through a `NodeStore`, the store of metadata objects. The functions at the end of this
-//! file move a file's chunks and lists to other stripes during a prune.
+//! - `ContentBuilder` writes a file's lists, through a `NodeStore`, the store of metadata objects.
+//! - `FileParts` finds the chunks of a byte range, and `ContentRefs` visits all lists and chunks.
+//! - `relocate_chunks` and `relocate_list` move them to other stripes during a prune.
 
 use std::ops::Range;
 
@@ -111,23 +112,23 @@ impl ContentBuilder {
         depth: u8,
     ) -> Result<(), VaultError> {
         let depth = usize::from(depth);
-        // Earlier chunks and lower lists must come before it.
+        // To keep the file's order, first store the pending references of all lower levels as lists.
         for level in 0..depth {
             if self.levels.get(level).is_some_and(|items| !items.is_empty()) {
-                self.flush(store, level).await?;
+                self.store_list(store, level).await?;
             }
         }
-        // Those flushes may have filled this level, and the new item may fill it again.
-        self.flush_full(store, depth).await?;
+        // Those lists may have filled this level, and the new item may fill it again.
+        self.store_full_lists(store, depth).await?;
         self.size += item.size;
         self.add(depth, item);
-        self.flush_full(store, depth).await
+        self.store_full_lists(store, depth).await
     }
 
     /// Stores the pending list at this level if it is full, and then any above it that become full.
-    async fn flush_full<S: NodeStore>(&mut self, store: &mut S, mut level: usize) -> Result<(), VaultError> {
+    async fn store_full_lists<S: NodeStore>(&mut self, store: &mut S, mut level: usize) -> Result<(), VaultError> {
         while self.levels.get(level).is_some_and(|items| items.len() == LIST_LEN) {
-            self.flush(store, level).await?;
+            self.store_list(store, level).await?;
             level += 1;
         }
         Ok(())
@@ -167,7 +168,7 @@ impl ContentBuilder {
             match self.levels[depth].len() {
                 1 if is_top_level && depth > 0 => break,
                 0 => {}
-                _ => self.flush(store, depth).await?,
+                _ => self.store_list(store, depth).await?,
             }
             depth += 1;
         }
@@ -184,7 +185,7 @@ impl ContentBuilder {
     }
 
     /// Stores the pending references of a level as a list, and adds that list to the level above.
-    async fn flush<S: NodeStore>(&mut self, store: &mut S, level: usize) -> Result<(), VaultError> {
+    async fn store_list<S: NodeStore>(&mut self, store: &mut S, level: usize) -> Result<(), VaultError> {
         let list = ChunkList { depth: level as u8 + 1, refs: std::mem::take(&mut self.levels[level]) };
         let size = total_size(&list.refs).map_err(unreadable("a chunk list"))?;
         let (id, pointer) = store.store(&list).await?;
@@ -258,7 +259,7 @@ impl FileParts {
                 let end = bytes.len().min(range.end as usize);
                 parts.inline = Some(bytes.slice(end.min(range.start as usize)..end));
             }
-            Content::Chunks(chunks) => parts.push_all(chunks, 0, 0),
+            Content::Chunks(chunks) => parts.push_overlapping(chunks, 0, 0),
             Content::List { list, depth } => {
                 parts.stack.push(UnvisitedRef { item: list.clone(), depth: *depth, start: 0 })
             }
@@ -293,7 +294,7 @@ impl FileParts {
             }
             let list = ChunkList::load(store, keys, &item, depth).await?;
             self.stack.pop();
-            self.push_all(&list.refs, depth - 1, start);
+            self.push_overlapping(&list.refs, depth - 1, start);
         }
         Ok(None)
     }
@@ -313,20 +314,21 @@ impl FileParts {
         keys: &VaultKeys,
     ) -> Result<Option<(ChunkRef, u8)>, VaultError> {
         while let Some(UnvisitedRef { item, depth: depth @ 1.., start }) = self.stack.last().cloned() {
-            if start >= self.range.start && start.saturating_add(item.size) < self.range.end {
+            let is_reusable = start >= self.range.start && start.saturating_add(item.size) < self.range.end;
+            if is_reusable {
                 self.stack.pop();
                 return Ok(Some((item, depth)));
             }
             let list = ChunkList::load(store, keys, &item, depth).await?;
             self.stack.pop();
-            self.push_all(&list.refs, depth - 1, start);
+            self.push_overlapping(&list.refs, depth - 1, start);
         }
         Ok(None)
     }
 
     /// Pushes the references that overlap the range, the first on top. `start` is the file offset of the first of
     /// `refs`.
-    fn push_all(&mut self, refs: &[ChunkRef], depth: u8, mut start: u64) {
+    fn push_overlapping(&mut self, refs: &[ChunkRef], depth: u8, mut start: u64) {
         let first_pushed = self.stack.len();
         for item in refs {
             let end = start.saturating_add(item.size);

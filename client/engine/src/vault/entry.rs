@@ -311,7 +311,7 @@ impl Entry {
         let mut entry = Self::inline(EntryKind::Other(0), Bytes::new());
         let mut decoder = Decoder::new(bytes);
         let mut last_tag = 0;
-        let mut contents = 0;
+        let mut content_attribute_count = 0;
         while decoder.left() > 0 {
             let tag = decoder.varint("attribute tag")?;
             if tag <= last_tag {
@@ -319,7 +319,7 @@ impl Entry {
             }
             last_tag = tag;
             let value = decoder.bytes("attribute", ENTRY_LIMIT)?;
-            contents += usize::from((TAG_INLINE..=TAG_LIST).contains(&tag));
+            content_attribute_count += usize::from((TAG_INLINE..=TAG_LIST).contains(&tag));
             entry.decode_attribute(tag, value, container)?;
         }
 
@@ -331,7 +331,8 @@ impl Entry {
             Content::Chunks(chunks) => total_size(chunks)?,
             Content::List { list, .. } => list.size,
         };
-        if contents > 1 || (size != entry.size && !matches!(entry.kind, EntryKind::Other(_))) {
+        let has_wrong_size = size != entry.size && !matches!(entry.kind, EntryKind::Other(_));
+        if content_attribute_count > 1 || has_wrong_size {
             return Err(DecodeError::Invalid { field: "content", why: "given twice, or not of the entry's size" });
         }
         Ok(entry)

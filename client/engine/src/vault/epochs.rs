@@ -49,7 +49,8 @@ impl VaultKeys {
     pub(crate) fn add_epoch(&self, epoch: u16, seed: &Key) {
         let seeds = std::iter::successors(Some(seed.clone()), |seed| Some(previous_seed(seed)));
         let mut later = self.later_epochs.write().unwrap_or_else(PoisonError::into_inner);
-        // Derive the missing epochs from the newest down, as the chain runs, and append them in ascending order.
+        // Derive the missing epochs from the newest down, as the chain runs, and append them in ascending order. With
+        // epochs 1 and 2 known, adding epoch 5 derives 5, 4 and 3, and appends 3, 4 and 5.
         let new = (1..=epoch).skip(later.len()).rev().zip(seeds).map(|(epoch, seed)| EpochKeys {
             epoch,
             content: derive("potluck 2026 vault 1 epoch content key", &seed),

@@ -204,8 +204,9 @@ pub fn normalize_passphrase(passphrase: &str) -> Zeroizing<String> {
 /// including invisible characters that an editor or a shell had added.
 fn spellings(passphrase: &str) -> Vec<Zeroizing<String>> {
     let plain = normalize_passphrase(passphrase);
-    let added = [("\u{feff}", ""), ("", "\n"), ("", "\r"), ("", "\r\n"), ("", " ")];
-    let added = added.map(|(before, behind)| [before, &plain, behind].concat());
+    // A byte order mark (BOM) in front, or a line ending or a space behind.
+    let affixes = [("\u{feff}", ""), ("", "\n"), ("", "\r"), ("", "\r\n"), ("", " ")];
+    let added = affixes.map(|(before, behind)| [before, &plain, behind].concat());
     let mut all = vec![plain.clone()];
     let with_bom = ["\u{feff}", passphrase.trim_start_matches('\u{feff}')].concat();
     for other in [passphrase.into(), decomposed(&plain), with_bom].into_iter().chain(added).map(Zeroizing::new) {
@@ -269,12 +270,12 @@ fn split_verified(file: &[u8]) -> Result<(KeyfileHeader, &[u8], &[u8]), KeyfileE
 
     let mut decoder = Decoder::new(&body[MAGIC.len()..]);
     let header = KeyfileHeader::decode(&mut decoder)?;
-    let (head, sealed) = body.split_at(body.len() - decoder.left());
+    let (header_bytes, sealed) = body.split_at(body.len() - decoder.left());
     let vault_len = if header.version == VERSION_WITH_SECRET { KEY_LEN } else { KEYS_LEN };
     if sealed.len() != KEY_LEN + vault_len + TAG_LEN {
         return Err(damaged("of the wrong length"));
     }
-    Ok((header, head, sealed))
+    Ok((header, header_bytes, sealed))
 }
 
 /// Whether a key file needs a passphrase.
@@ -284,12 +285,13 @@ pub fn needs_passphrase(file: &[u8]) -> Result<bool, KeyfileError> {
 
 /// Decrypts a key file. The passphrase is ignored if the file is unprotected.
 pub fn read(file: &[u8], passphrase: Option<&str>) -> Result<DeviceSecrets, KeyfileError> {
-    let (header, head, sealed) = split_verified(file)?;
+    let (header, header_bytes, sealed) = split_verified(file)?;
     if header.cost.is_some() && passphrase.is_none() {
         return Err(KeyfileError::PassphraseNeeded);
     }
+    // Take the first spelling that decrypts the file. A failed key derivation ends the search too, with its error.
     let opened = spellings(passphrase.unwrap_or_default()).iter().find_map(|spelling| {
-        header.key(spelling).map(|key| cipher::decrypt(&key, header.nonce, head, sealed).ok()).transpose()
+        header.key(spelling).map(|key| cipher::decrypt(&key, header.nonce, header_bytes, sealed).ok()).transpose()
     });
     let secret = Zeroizing::new(opened.ok_or(KeyfileError::WrongPassphrase)??);
 
@@ -358,10 +360,11 @@ mod tests {
         {
             let new = file(&Protection::Passphrase(typed, CHEAP));
             assert_eq!(new, file(&Protection::Passphrase("süßer Brei", CHEAP)));
-            let (header, head, _) = super::split_verified(&new).unwrap();
+            let (header, header_bytes, _) = super::split_verified(&new).unwrap();
             let mut sealed = vec![1; 64];
-            let tag = super::cipher::encrypt(&header.key(typed).unwrap(), header.nonce, head, &mut sealed).unwrap();
-            let earlier = forged(&new, head.len(), &[&sealed[..], &tag].concat());
+            let tag =
+                super::cipher::encrypt(&header.key(typed).unwrap(), header.nonce, header_bytes, &mut sealed).unwrap();
+            let earlier = forged(&new, header_bytes.len(), &[&sealed[..], &tag].concat());
             for file in [&new, &earlier] {
                 assert!(read(file, Some(typed)).is_ok() && read(file, Some("süßer Brei")).is_ok(), "{typed:?}");
                 assert_eq!(read(file, Some("süßer brei")).unwrap_err(), KeyfileError::WrongPassphrase);

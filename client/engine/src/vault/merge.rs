@@ -3,13 +3,14 @@
 //! The two states are the *sides*, ours and theirs, and the *base* is their common ancestor. A *key* is a path; a
 //! directory's ends in `/`.
 //!
-//! A change on one side applies, and a change beats a deletion. If both sides changed a path, the later version stays
-//! and the other is renamed to a *conflict copy*. Without a common ancestor, everything counts as changed. If a file
-//! collides with a directory, the file becomes a conflict copy. A removed directory stays, with its mode, if the other
-//! side has changed something in it. Nothing that either side wrote is lost.
+//! The entry point is `merge_with_history`. Nothing that either side wrote is lost:
 //!
-//! A file group, such as a SQLite database with its journals, comes from one side as a whole. If one side has renamed
-//! `a` to `b` and the other has edited `a`, both files stay, and they are reported as a conflict.
+//! - A change on one side applies, and a change beats a deletion. Without a base, everything counts as changed.
+//! - If both sides changed a path, the later version stays and the other is renamed to a *conflict copy*.
+//! - If a file collides with a directory, the file becomes a conflict copy.
+//! - A removed directory stays, with its mode, if the other side has changed something in it.
+//! - A file group, such as a SQLite database with its journals, comes from one side as a whole.
+//! - If one side has renamed `a` to `b` and the other has edited `a`, both files stay, and are reported as a conflict.
 //!
 //! The result does not depend on which side is ours. Without conflicts it does not depend on the order of merges
 //! either; with conflicts, the names may differ. Merging a state with itself, or with a side that equals the base,
@@ -87,11 +88,8 @@ impl MergeBase {
             // The two ancestors have no commit times here, so the files' own times and contents break a tie.
             let left_version = Version { entry: left.as_ref(), commit_ms: 0 };
             let right_version = Version { entry: right.as_ref(), commit_ms: 0 };
-            Ok(if decide(vault_keys, base_entry.as_ref(), left_version, right_version).is_ours() {
-                left
-            } else {
-                right
-            })
+            let left_wins = choose_winner(vault_keys, base_entry.as_ref(), left_version, right_version).is_ours();
+            Ok(if left_wins { left } else { right })
         })
     }
 }
@@ -202,7 +200,7 @@ pub(crate) async fn merge_with_history<S: NodeStore>(
         orphaned_edits.extend(OrphanedEdit::of(vault_keys, base_entry.as_ref(), &difference));
         let our_version = Version { entry: difference.left.as_ref(), commit_ms: ours.time_ms };
         let their_version = Version { entry: difference.right.as_ref(), commit_ms: theirs.time_ms };
-        let winner_as_single_file = decide(vault_keys, base_entry.as_ref(), our_version, their_version);
+        let winner_as_single_file = choose_winner(vault_keys, base_entry.as_ref(), our_version, their_version);
         let winner = groups.winner_for(winner_as_single_file, &difference).await?;
         plan.add(difference, winner, [ours, theirs]);
     }
@@ -245,15 +243,17 @@ impl<'s> MergePlan<'s> {
         let (winning_entry, losing_entry) =
             if winner.is_ours() { (our_entry, their_entry) } else { (their_entry, our_entry) };
         let (winning_side, losing_side) = if winner.is_ours() { (ours, theirs) } else { (theirs, ours) };
-        // In a conflict, both entries exist.
+        // The loser of a conflict becomes a conflict copy. In a conflict, both entries exist.
         if let (Winner::Conflict { .. }, Some(entry)) = (winner, &losing_entry) {
             self.copies.push(ResultEntry { key: key.clone(), entry: entry.clone(), side: losing_side });
         }
         let removed_entry = if winning_entry.is_none() { losing_entry } else { None };
         self.track_removed_dirs(&key, removed_entry, losing_side);
+        // The changes apply to our tree, so our own entry needs none.
         if !winner.is_ours() {
             self.changes.push((key.clone(), winning_entry.clone()));
         }
+        // An entry that stays needs its parent directories, and no file in their place.
         if let Some(entry) = winning_entry {
             self.keep_removed_parents(winning_side);
             self.displace_clashing_file(&key);
@@ -357,7 +357,7 @@ struct Version<'a> {
 }
 
 /// Chooses between the two sides' differing versions of a path.
-fn decide(vault_keys: &VaultKeys, base_entry: Option<&Entry>, ours: Version<'_>, theirs: Version<'_>) -> Winner {
+fn choose_winner(vault_keys: &VaultKeys, base_entry: Option<&Entry>, ours: Version<'_>, theirs: Version<'_>) -> Winner {
     // An entry's identity includes its metadata, whereas its content id depends only on the bytes.
     let is_unchanged = |entry: Option<&Entry>| entry.map(Entry::identity) == base_entry.map(Entry::identity);
     if is_unchanged(ours.entry) {

@@ -1,10 +1,13 @@
 //! Packs chunks into stripes, and erasure-codes and signs the full stripes. An *object* is a chunk of metadata, such as
 //! a tree node, that has pointers to other chunks.
 //!
-//! A stripe is *open* while it takes chunks, and *closed* once it is full. It gets its id only when it has been coded.
-//! Until then, pointers name it by its sequence number in the packer (`StripeRef::Open`, even once it is closed), and
-//! afterwards by its id (`StripeRef::Sealed`). In `Sealer` and `SealError`, "seal" means to compress and encrypt
-//! instead.
+//! | a stripe is | meaning | pointers name it by |
+//! |---|---|---|
+//! | *open* | it takes chunks | its sequence number in the packer (`StripeRef::Open`) |
+//! | *closed* | it takes no more chunks | the same |
+//! | *coded* | it has shards, and so an id | its id (`StripeRef::Sealed`) |
+//!
+//! `Sealer` and `SealError` are unrelated to `StripeRef::Sealed`: there, to seal a chunk is to compress and encrypt it.
 //!
 //! The packer never waits: its results say when to close a stripe or to wait for an id. A closed stripe is an owned
 //! value, so any thread can code it. Chunks are encrypted straight into the shards' buffer.

@@ -51,7 +51,8 @@ impl PageCipher {
         len + len.div_ceil(PAGE_LEN) * TAG_LEN
     }
 
-    /// Returns the range of encrypted bytes that holds `range` of a plaintext of `len` bytes.
+    /// Returns the range of encrypted bytes that holds `range` of a plaintext of `len` bytes. It covers whole pages
+    /// with their tags: in a long plaintext, `5000..6000` lies in the second page, whose span is `4112..8224`.
     pub(crate) fn span(len: usize, range: &Range<usize>) -> Range<usize> {
         range.start / PAGE_LEN * SEALED_PAGE_LEN
             ..Self::sealed_len(len).min(range.end.div_ceil(PAGE_LEN) * SEALED_PAGE_LEN)

@@ -85,8 +85,8 @@ impl Roster {
         encoder.u16(VERSION).varint(self.holders.len() as u64);
         for (device, escrow) in &self.holders {
             // Unmask the device's secret from its escrow, and mask the seed with it.
-            let masked = mask(&mask_escrow(vault_secret, device, *escrow), &epoch.to_le_bytes(), seed.clone());
-            encoder.raw(device.as_bytes()).raw(escrow).raw(&*masked);
+            let masked_seed = mask(&mask_escrow(vault_secret, device, *escrow), &epoch.to_le_bytes(), seed.clone());
+            encoder.raw(device.as_bytes()).raw(escrow).raw(&*masked_seed);
         }
         for (name, cert) in &self.devices {
             list.bytes(name.as_bytes()).bytes(cert.as_bytes());
@@ -101,21 +101,24 @@ impl Roster {
     pub fn open(sealed: &[u8], epoch: u16, opener: RosterKey<'_>) -> Result<Option<(Self, Key)>, DecodeError> {
         let mut decoder = Decoder::new(sealed);
         let mut roster = Self::default();
+        // The owner derives the seed. A device unmasks it from its own entry among the holders.
         let mut seed =
             if let RosterKey::Owner(vault_secret) = opener { Some(vault_secret.epoch_seed(epoch)) } else { None };
         decoder.version("roster", VERSION)?;
         for _ in 0..decoder.count("holders", sealed.len())? {
             let device: DeviceId = decoder.id("device")?;
             roster.holders.insert(device, decoder.array("escrow")?);
-            let masked = Zeroizing::new(decoder.array("seed")?);
+            let masked_seed = Zeroizing::new(decoder.array("seed")?);
             if let RosterKey::Device(key) = opener
                 && device == key.public().into()
             {
-                seed = Some(mask(&device_secret(key), &epoch.to_le_bytes(), masked));
+                seed = Some(mask(&device_secret(key), &epoch.to_le_bytes(), masked_seed));
             }
         }
 
-        let (Some(seed), nonce) = (seed, decoder.raw("nonce", KEY_LEN)?) else { return Ok(None) };
+        // The seed unmasks the list of devices.
+        let nonce = decoder.raw("nonce", KEY_LEN)?;
+        let Some(seed) = seed else { return Ok(None) };
         let list = mask(&list_key(&seed), nonce, decoder.raw("devices", decoder.left())?.to_vec());
         let mut list = Decoder::new(&list);
         while list.left() > 0 {

@@ -4,9 +4,9 @@
 //! a key, and encrypted with a key and nonce derived from the hash. Equal inputs give equal stored bytes, and different
 //! inputs never share a key. Opening returns exactly the original bytes or an error. Layout: FORMAT.md, "Chunk".
 //!
-//! A *data chunk* is a part of a file, and an *object* is metadata, such as a tree node. A data chunk's *id* is a keyed
-//! hash of its plaintext. If the chunk is incompressible, the message's hash is therefore computed over that id instead
-//! of the bytes, which saves a second pass. Chunks are not copied, but encrypted straight into their destination.
+//! A *data chunk* is a part of a file, and an *object* is metadata, such as a tree node. A data chunk's *id* is already
+//! a keyed hash of its plaintext. So for an incompressible one, the message's hash covers that id instead of the bytes,
+//! which saves a second pass. Chunks are not copied, but encrypted straight into their destination.
 //!
 //! The chunk's *pointer* stores the message's hash. After the first key rotation, the end of that hash is replaced by
 //! the number of the *epoch*, the generation of the vault's keys that encrypted the chunk.
@@ -310,8 +310,8 @@ impl Opener {
 
     /// Opens a data chunk, and checks it against its id too.
     pub fn open_chunk(&mut self, id: &ChunkId, hash: &Digest, stored: &[u8]) -> Result<Bytes, OpenError> {
-        let (plain, found) = self.open_any(hash, stored)?;
-        if found.unwrap_or_else(|| chunk_id(&self.keys, &plain)) != *id {
+        let (plain, computed_id) = self.open_any(hash, stored)?;
+        if computed_id.unwrap_or_else(|| chunk_id(&self.keys, &plain)) != *id {
             return Err(OpenError::Id);
         }
         Ok(plain)
@@ -332,6 +332,7 @@ impl Opener {
         let epoch = epoch_of(hash);
         let (key, nonce) = key_and_nonce(&self.keys.of_epoch(epoch).ok_or(OpenError::Tag)?, hash);
         let (body, form) = decrypt(&key, nonce, stored)?;
+        // The hash of an uncompressed data chunk covers its id, and that of any other message its body.
         if form == FORM_CHUNK {
             let id = chunk_id(&self.keys, &body);
             if with_epoch(hash_of(&self.keys, id.as_bytes(), form), epoch) != *hash {

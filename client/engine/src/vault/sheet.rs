@@ -56,10 +56,10 @@ fn node_name(text: &str) -> Option<Address> {
     let address = Address::parse(&text.to_ascii_lowercase(), NODE_PORT).ok()?;
     let Address::Named(host, _) = &address else { return None };
     let is_label = |label: &str| label.starts_with(char::is_alphanumeric) && label.ends_with(char::is_alphanumeric);
-    let (_, last) = host.rsplit_once('.')?;
+    let (_, top_level_domain) = host.rsplit_once('.')?;
     // A mistyped numeric address, such as `192.0.2.1O` with the letter O, must not pass for a name.
     let has_letters =
-        last.len() > 1 && parse::normalize_hex(host).chars().filter(char::is_ascii_alphabetic).count() > 1;
+        top_level_domain.len() > 1 && parse::normalize_hex(host).chars().filter(char::is_ascii_alphabetic).count() > 1;
     (host.is_ascii() && host.split('.').all(is_label) && has_letters).then_some(address)
 }
 
@@ -135,6 +135,7 @@ impl FromStr for SheetNode {
 
     fn from_str(text: &str) -> Result<Self, NodeError> {
         let (key, addresses) = text.split_once('@').ok_or(NodeError::Key)?;
+        // Only the first item may be a DNS name.
         let name = Address::split_list(addresses).next().and_then(node_name);
         let addresses = Address::split_list(addresses)
             .skip(name.is_some().into())

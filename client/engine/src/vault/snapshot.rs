@@ -216,7 +216,7 @@ impl Snapshot {
     /// Sets `not_before_ms` so that the snapshot sorts after all `older` ones, even if the clock was set back.
     /// Retention would otherwise drop the newest snapshot.
     pub(crate) fn order_after<'a>(&mut self, older: impl IntoIterator<Item = &'a Self>) {
-        // No current time is known here, so accept every bound, however late.
+        // Unlike `made_ms`, this does not know the current time, and so accepts even a bound that lies in the future.
         let times = older.into_iter().map(|snapshot| snapshot.time_ms.max(snapshot.not_before_ms));
         // Skip the times for which the new bound would be `NEVER` or overflow.
         let newest_ms = times.filter(|&time_ms| time_ms < NEVER - 1).max();

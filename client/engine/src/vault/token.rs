@@ -170,6 +170,7 @@ impl FromStr for DeviceToken {
         if count > NODES_LIMIT * ADDRESSES_LIMIT {
             return Err(DecodeError::Invalid { field: "nodes", why: "too many" }.into());
         }
+        // Each contact is one address of a node, and a node's contacts are consecutive.
         for _ in 0..count {
             let node = decoder.id("node")?;
             let address = decode_address(&mut decoder)?;
@@ -180,9 +181,10 @@ impl FromStr for DeviceToken {
         }
         decoder.finish()?;
 
-        if cert.device() != DeviceId::from(device.public())
-            || [cert.vault(), vault_cert.vault()] != [keys.vault(), keys.vault()]
-        {
+        let certs_match_keys = cert.device() == DeviceId::from(device.public())
+            && cert.vault() == keys.vault()
+            && vault_cert.vault() == keys.vault();
+        if !certs_match_keys {
             return Err(DecodeError::Invalid { field: "certificates", why: "of another device or vault" }.into());
         }
         Ok(Self { device, keys, cert, vault_cert, nodes })

@@ -91,7 +91,7 @@ pub(crate) async fn size_below<S: NodeStore>(
     root: &Root,
     prefix: &[u8],
 ) -> Result<u64, VaultError> {
-    // Each subtree, with whether its first key and its last are known to have the prefix.
+    // Each subtree, with whether it is known to begin, and to end, within the range of keys that have the prefix.
     let mut pending = Vec::from_iter(root.clone().map(|root| (root, prefix.is_empty(), prefix.is_empty())));
     let mut bytes = 0_u64;
     while let Some((subtree, mut begins_within, ends_within)) = pending.pop() {
@@ -105,12 +105,14 @@ pub(crate) async fn size_below<S: NodeStore>(
                 bytes = within.fold(bytes, |sum, (_, entry)| sum.saturating_add(entry.size));
             }
             NodeItems::Children(children) => {
-                for (last, child) in children.iter().skip_while(|(last, _)| last[..] < *prefix) {
-                    pending.push((child.clone(), begins_within, last.starts_with(prefix)));
-                    begins_within = last.starts_with(prefix);
-                    if !begins_within {
+                for (last_key, child) in children.iter().skip_while(|(last_key, _)| last_key[..] < *prefix) {
+                    let child_ends_within = last_key.starts_with(prefix);
+                    pending.push((child.clone(), begins_within, child_ends_within));
+                    if !child_ends_within {
                         break;
                     }
+                    // The next child begins right after a key with the prefix.
+                    begins_within = true;
                 }
             }
         }

@@ -104,6 +104,7 @@ pub(crate) fn copy_prefix(name: &[u8]) -> Vec<u8> {
 pub(crate) fn original_of(copy: &[u8]) -> Option<Bytes> {
     let dir = path::parent(copy);
     let name = path::name(copy);
+    // `start..=end` is the last suffix, such as ` (conflict laptop 2026-01-31)`.
     let start = name.windows(CONFLICT_MARKER.len()).rposition(|part| part == CONFLICT_MARKER.as_bytes())?;
     let end = start + name[start..].iter().rposition(|&byte| byte == b')')?;
     let is_dated = name[start..end]

@@ -3,6 +3,7 @@
 //!
 //! A *file group* is a set of files, its *members*, that are valid only together: a SQLite database with its journals,
 //! or a Git repository. Merging them one by one could mix two versions and corrupt both.
+//!
 //! A member is *significant* if it holds the group's data, unlike the lock files and the like that mere reading
 //! creates. A group's *root* is the path that names it, such as the database file.
 
@@ -112,11 +113,13 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
         let differing_members = our_version.differing_paths(&their_version, self.vault_keys);
         let our_changes = self.changes_of(&our_version, &differing_members).await?;
         let their_changes = self.changes_of(&their_version, &differing_members).await?;
-        let resolution = match (our_changes.is_empty(), their_changes.is_empty()) {
-            (true, true) => GroupResolution::Equivalent,
-            (false, true) => GroupResolution::Whole(Winner::Ours),
-            (true, false) => GroupResolution::Whole(Winner::Theirs),
-            (false, false) => GroupResolution::Whole(
+        let has_ours_changed = !our_changes.is_empty();
+        let has_theirs_changed = !their_changes.is_empty();
+        let resolution = match (has_ours_changed, has_theirs_changed) {
+            (false, false) => GroupResolution::Equivalent,
+            (true, false) => GroupResolution::Whole(Winner::Ours),
+            (false, true) => GroupResolution::Whole(Winner::Theirs),
+            (true, true) => GroupResolution::Whole(
                 self.resolve_conflict(our_version, &our_changes, their_version, &their_changes).await?,
             ),
         };

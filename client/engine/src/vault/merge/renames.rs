@@ -25,8 +25,7 @@ use crate::vault::{NodeStore, VaultError, path};
 pub(crate) struct RenameSearch<C> {
     /// The old keys, each with the contents before the edit.
     edited: Vec<(Bytes, C)>,
-    /// The keys are the criteria of the edited files only. Each has the first added file that meets it, if there is one
-    /// yet.
+    /// For each criterion of an edited file, the first added file that meets it, if there is one yet.
     first_matches: BTreeMap<MatchCriterion<C>, Option<Bytes>>,
 }
 

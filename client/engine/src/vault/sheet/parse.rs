@@ -109,14 +109,15 @@ impl SheetKeys {
     }
 }
 
-/// Returns a line without its comment. A leading `#12` only numbers a word. A line such as `#12ab34cd` is a key that
-/// was struck out, and is dropped entirely.
+/// Returns a line without its comment. A line such as `#12ab34cd` is a key that was struck out, and is dropped
+/// entirely. A leading `#12` is no comment, but the number of a word.
 fn uncommented(line: &str) -> &str {
     let first_group = line.trim_start().strip_prefix('#').and_then(|rest| alphanumeric_groups(rest).into_iter().next());
     if first_group.is_some_and(|group| group.len() > MAX_WORD_NUMBER_LEN) { "" } else { phrase::uncommented(line) }
 }
 
-/// Looks for mistyped keys in the remaining text.
+/// Fails if the text without the valid keys still has a line that looks like a key. Before an `@`, that is a node's
+/// mistyped key. Otherwise it is the cluster's mistyped id, unless a valid one was found.
 fn check_for_mistyped_keys(rest: &str, has_cluster: bool) -> Result<(), SheetError> {
     for (number, line) in (1..).zip(rest.lines()) {
         let (key, address) = line.split_once('@').map_or((line, None), |(key, address)| (key, Some(address)));

@@ -65,7 +65,9 @@ where
         old_subtrees.push(OldSubtree { last_key: Bytes::new(), subtree, is_right_edge: true });
     }
     while let Some(old) = old_subtrees.pop() {
-        if lost_subtrees.next_if(|(_, lost)| lost.pointer == old.subtree.pointer).is_some() {
+        // Each old subtree is dropped if it is lost, reused whole if possible, and otherwise loaded.
+        let is_lost = lost_subtrees.next_if(|(_, lost)| lost.pointer == old.subtree.pointer).is_some();
+        if is_lost {
             continue;
         }
         let has_change = changes.next_key().is_some_and(|key| old.reaches(key));
@@ -132,6 +134,7 @@ impl OldSubtree {
 /// The remaining changes. Their order is checked as they are taken.
 struct SortedChanges<C: Iterator<Item = TreeChange>> {
     source: Peekable<C>,
+    /// The key of the last change that was taken.
     last: Bytes,
 }
 
@@ -227,13 +230,13 @@ impl<'a, S: NodeStore> TreeBuilder<'a, S> {
     /// Closes the nodes at heights `from..to`. A key of level L closes those at heights `0..L`.
     async fn close_nodes(&mut self, from: u8, to: u8) -> Result<(), VaultError> {
         for height in from..to {
-            self.write(height).await?;
+            self.close_node(height).await?;
         }
         Ok(())
     }
 
     /// Writes the pending node at this height, unless it is empty, and adds it to its parent.
-    async fn write(&mut self, height: u8) -> Result<(), VaultError> {
+    async fn close_node(&mut self, height: u8) -> Result<(), VaultError> {
         let (last, items) = if height == 0 {
             let entries = std::mem::take(&mut self.entries);
             (entries.last().map(|(key, _)| key.clone()), NodeItems::Entries(entries))
@@ -243,6 +246,8 @@ impl<'a, S: NodeStore> TreeBuilder<'a, S> {
         };
         let Some(last) = last else { return Ok(()) };
         let node = TreeNode { height, items };
+
+        // A node that equals the old one keeps its location.
         let unchanged = self.old.get(usize::from(height)).and_then(Option::as_ref).filter(|(old, _)| *old == node);
         let subtree = match unchanged {
             Some((_, subtree)) => subtree.clone(),
@@ -251,6 +256,8 @@ impl<'a, S: NodeStore> TreeBuilder<'a, S> {
                 node.subtree(id, pointer)
             }
         };
+
+        // Remember a single child, so that `collapse` need not load this node.
         let only_child = match node.items {
             NodeItems::Children(mut children) if children.len() == 1 => children.pop().map(|(_, child)| child),
             _ => None,
@@ -262,14 +269,14 @@ impl<'a, S: NodeStore> TreeBuilder<'a, S> {
 
     /// Closes the nodes at the right edge, up to the height that has only one node, and returns the root.
     async fn finish(mut self) -> Result<Root, VaultError> {
-        self.write(0).await?;
+        self.close_node(0).await?;
         let mut height = 0;
         let root = loop {
             let Some(nodes) = self.children.get(usize::from(height)) else { return Ok(None) };
             let is_top_level = self.children.iter().skip(usize::from(height) + 1).all(Vec::is_empty);
             match &nodes[..] {
                 [(_, only)] if is_top_level => break only.clone(),
-                _ => self.write(height + 1).await?,
+                _ => self.close_node(height + 1).await?,
             }
             height += 1;
         };

@@ -91,10 +91,11 @@ impl<'k> Diff<'k> {
     /// After an error, skips the unreadable part and returns its size. Skips the same keys in the other tree, since
     /// they cannot be compared.
     pub(crate) fn skip(&mut self) -> Option<SkippedSubtree> {
-        let (broken, other) = self.sides();
+        let (broken, other) = self.opening_side_and_other();
         match broken.peek()? {
             // `last` is the unreadable subtree's last key. Appending a zero byte gives the first key after it.
             TreeItem::Subtree(Some(last), _) => other.seek([last, &[0][..]].concat().into()),
+            // The root is unreadable, so skip all of the other tree.
             TreeItem::Subtree(None, _) => while other.pop().is_some() {},
             TreeItem::Entry(..) => {}
         }
@@ -103,11 +104,12 @@ impl<'k> Diff<'k> {
 
     async fn open<S: NodeStore>(&mut self, side: Side, store: &S) -> Result<(), VaultError> {
         self.opening = side;
-        self.sides().0.open(store).await
+        let (walker, _) = self.opening_side_and_other();
+        walker.open(store).await
     }
 
     /// Returns the side of the last attempted load, and the other side.
-    fn sides(&mut self) -> (&mut Walker<'k>, &mut Walker<'k>) {
+    fn opening_side_and_other(&mut self) -> (&mut Walker<'k>, &mut Walker<'k>) {
         match self.opening {
             Side::Left => (&mut self.left, &mut self.right),
             Side::Right => (&mut self.right, &mut self.left),

@@ -44,7 +44,7 @@ impl LostEntries {
     ) -> Result<Self, VaultError> {
         let mut missing = Self::default();
         if let Some(root) = root {
-            missing.visit(store, keys, (&Bytes::new(), root), lost, intact).await?;
+            missing.collect_losses(store, keys, (&Bytes::new(), root), lost, intact).await?;
         }
         Ok(missing)
     }
@@ -56,7 +56,7 @@ impl LostEntries {
     }
 
     /// Collects the losses in one subtree, whose last key is `last`.
-    fn visit<'a, S: NodeStore>(
+    fn collect_losses<'a, S: NodeStore>(
         &'a mut self,
         store: &'a S,
         keys: &'a VaultKeys,
@@ -74,11 +74,11 @@ impl LostEntries {
                 self.bytes += subtree.size;
                 return Ok(());
             }
-            let before = self.nodes.len() + self.files.len();
+            let loss_count_before = self.nodes.len() + self.files.len();
             match &TreeNode::load(store, keys, subtree).await?.items {
                 NodeItems::Children(children) => {
                     for (last, child) in children {
-                        self.visit(store, keys, (last, child), lost, intact).await?;
+                        self.collect_losses(store, keys, (last, child), lost, intact).await?;
                     }
                 }
                 NodeItems::Entries(entries) => {
@@ -95,7 +95,7 @@ impl LostEntries {
                     }
                 }
             }
-            if self.nodes.len() + self.files.len() == before {
+            if self.nodes.len() + self.files.len() == loss_count_before {
                 intact.insert(subtree.pointer);
             }
             Ok(())

@@ -80,6 +80,7 @@ fn relocate_subtree<'a, S: Relocate + Send>(
             }
         };
 
+        // The node is stored again if it must move itself, or if anything that it points to has moved.
         let mut has_moved = !is_round_full && store.must_move_object(&old.pointer);
         match &mut loaded.items {
             NodeItems::Children(children) => {

@@ -83,7 +83,7 @@ impl<'k> Walker<'k> {
     }
 
     /// Returns the children worth prefetching: those whose last key has the prefix and has not been passed yet.
-    fn ahead<'c>(&self, children: &'c [(Bytes, Subtree)]) -> Vec<&'c Subtree> {
+    fn children_to_prefetch<'c>(&self, children: &'c [(Bytes, Subtree)]) -> Vec<&'c Subtree> {
         let ahead = children.iter().filter(|(last, _)| *last >= self.from && last.starts_with(&self.prefix));
         ahead.map(|(_, child)| child).collect()
     }
@@ -94,21 +94,23 @@ impl<'k> Walker<'k> {
         let node = TreeNode::load(store, self.keys, subtree).await?;
         let from = &self.from;
         if let NodeItems::Children(children) = &node.items {
-            let children = self.ahead(children);
+            // Prefetch the children and, if the caller reads everything, the grandchildren too.
+            let children = self.children_to_prefetch(children);
             store.prefetch(&Vec::from_iter(children.iter().map(|child| child.pointer))).await;
             let mut grandchildren = Vec::new();
             for child in children.iter().filter(|child| self.reads_all && child.height > 0) {
-                // The error recurs when the walk reaches this child.
+                // An error is ignored here. It recurs when the walk reaches this child.
                 let Ok(TreeNode { items: NodeItems::Children(below), .. }) =
                     TreeNode::load(store, self.keys, child).await
                 else {
                     break;
                 };
-                grandchildren.extend(self.ahead(&below).iter().map(|grandchild| grandchild.pointer));
+                grandchildren.extend(self.children_to_prefetch(&below).iter().map(|grandchild| grandchild.pointer));
             }
             store.prefetch(&grandchildren).await;
         }
 
+        // Push the items that are not before `from`, in reverse, so that the first one is on top.
         self.parts.pop();
         match node.items {
             NodeItems::Entries(entries) => {
@@ -204,9 +206,10 @@ impl<'k> Scan<'k> {
     /// After an error, skips the unreadable part and returns its size. If it extends past the prefix, the scan ends.
     pub(crate) fn skip(&mut self) -> Option<SkippedSubtree> {
         let is_beyond = |last: &Bytes| *last > self.walker.prefix && !last.starts_with(&self.walker.prefix);
-        let ends = matches!(self.walker.peek(), Some(TreeItem::Subtree(Some(last), _)) if is_beyond(last));
+        let extends_past_prefix =
+            matches!(self.walker.peek(), Some(TreeItem::Subtree(Some(last), _)) if is_beyond(last));
         let skipped = self.walker.skip();
-        if ends {
+        if extends_past_prefix {
             self.walker.parts.clear();
         }
         skipped
@@ -247,16 +250,16 @@ impl<'k> Listing<'k> {
 
     /// Returns the next child, or `None` at the end.
     pub(crate) async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<ListedChild>, VaultError> {
-        let dir = self.0.walker.prefix.len();
+        let dir_len = self.0.walker.prefix.len();
         loop {
             let Some((key, entry)) = self.0.next(store).await? else { return Ok(None) };
-            match key[dir..].iter().position(|&byte| byte == b'/') {
+            match key[dir_len..].iter().position(|&byte| byte == b'/') {
                 // The directory itself.
-                None if key.len() == dir => {}
+                None if key.len() == dir_len => {}
                 None => return Ok(Some(ListedChild { key, entry: Some(entry) })),
                 Some(slash) => {
-                    let subdir = key.slice(..=dir + slash);
-                    // There is always such a key, as the prefix ends in a slash.
+                    let subdir = key.slice(..=dir_len + slash);
+                    // Skip the subdirectory's contents. There is always a key after them, as `subdir` ends in a slash.
                     self.0.seek(after_prefix(&subdir).unwrap_or_default());
                     let entry = (subdir == key).then_some(entry);
                     return Ok(Some(ListedChild { key: subdir, entry }));

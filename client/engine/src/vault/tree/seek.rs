@@ -58,6 +58,7 @@ impl PinnedNodes {
         detail: EntryDetail,
     ) -> Result<Option<(Bytes, Entry)>, Box<UnloadedNode>> {
         let Some(root) = root else { return Ok(None) };
+        // Try the outline at which the last search ended.
         if let (EntryDetail::Kind, Some((tree, outline))) = (detail, &self.latest)
             && *tree == root.id
             && outline.spans(key)
@@ -65,6 +66,7 @@ impl PinnedNodes {
             return Ok(outline.first_from(key));
         }
 
+        // Descend from the root. A `Whole` search returns from the leaf, and a `Kind` search ends with its outline.
         let mut last = None;
         let mut subtree = root.clone();
         let outline = loop {
@@ -82,15 +84,16 @@ impl PinnedNodes {
                 NodeItems::Entries(entries) if detail == EntryDetail::Whole => return Ok(first_from(entries, key)),
                 NodeItems::Entries(entries) => break cache.keep_outline(id, Outline::of(entries)),
                 NodeItems::Children(children) => match first_from(children, key) {
-                    Some((key, child)) => {
-                        last = Some(key);
+                    Some((last_key, child)) => {
+                        last = Some(last_key);
                         subtree = child;
                     }
                     None => return Ok(None),
                 },
             }
         };
-        Ok(self.latest.insert((root.id, outline)).1.first_from(key))
+        let (_, outline) = self.latest.insert((root.id, outline));
+        Ok(outline.first_from(key))
     }
 
     /// Loads a node that a search has asked for.
