@@ -10,7 +10,7 @@
 //! - Each scheduled backup carries them as `BackupFacts`. A thief with a guest's key can forge those.
 //! - An agent that may prune writes them into a *note*, a small record in the vault that no guest can write.
 //!
-//! The note takes priority, except that a backup can withdraw the right to prune. The entry point is [`list`].
+//! The note takes priority, except that a backup can withdraw the right to prune. The entry point is `list`.
 //!
 //! One setting is the *retention preference*: whether the user consents to the automatic deletion of old backups, and
 //! how many daily, weekly, monthly and yearly ones are kept.

@@ -166,10 +166,7 @@ impl CopyState {
 }
 
 fn first_or_empty(records: &[Bytes]) -> &[u8] {
-    match records.first() {
-        Some(record) => record,
-        None => &[],
-    }
+    records.first().map_or(&[][..], |record| &record[..])
 }
 
 /// Returns the bytes between a state file's magic number and its checksum, or `None` if either of those is wrong.

@@ -206,7 +206,7 @@ impl PartComparison<'_> {
         while let Some((key, entry)) = unreadable.next_entry(&mut scan).await? {
             // Yield now and then, so that a long run of files without network requests does not delay a signal.
             tokio::task::consume_budget().await;
-            // `skips` is true for the paths that the plan leaves to other parts.
+            // A part skips Potluck's own files, and the paths that the plan leaves to other parts.
             if checked_journals.remove(&key) || source.skips(&key) {
                 continue;
             }

@@ -86,8 +86,7 @@ impl RepositoryPlan {
         if ledger.get(version) == Some(FileLocation::Aside) {
             source.put_repository_aside(&git_folder);
         }
-        // The decision is already made if an earlier run made it, or if the repository lies in a folder whose
-        // files are always put aside.
+        // `is_always_put_aside` is now true for such a repository, and for one in a folder that always goes aside.
         let action = if source.is_always_put_aside(&git_folder) {
             RepositoryAction::Aside
         } else {
@@ -191,11 +190,11 @@ impl PartSource<'_> {
     async fn is_from_backup(&self, key: &Bytes, local_path: &Path, match_by: MatchBy) -> Result<bool, SessionError> {
         let Some(local) = LocalFile::at(local_path) else { return Ok(true) };
         let entry = self.reader.get(key).await?;
-        if let Some(entry) = &entry
-            && ((match_by == MatchBy::SizeAndTime && local.has_size_and_time_of(entry))
-                || local.has_content_of(&self.reader, entry).await?)
-        {
-            return Ok(true);
+        if let Some(entry) = &entry {
+            let matches_by_metadata = match_by == MatchBy::SizeAndTime && local.has_size_and_time_of(entry);
+            if matches_by_metadata || local.has_content_of(&self.reader, entry).await? {
+                return Ok(true);
+            }
         }
         self.is_obsolete(key, entry.as_ref(), &local).await
     }

@@ -181,11 +181,15 @@ impl<'a> PartSource<'a> {
     pub(super) async fn has_newer_repository(&self, root: &[u8]) -> Result<bool, SessionError> {
         for reader in &self.newer_part_readers {
             match reader.get(root).await {
-                Ok(Some(folder)) if !Attributes::of(&folder).is_ok_and(|attributes| attributes.is_ancestor_only) => {
-                    return Ok(true);
+                Ok(Some(folder)) => {
+                    let is_ancestor_only = Attributes::of(&folder).is_ok_and(|attributes| attributes.is_ancestor_only);
+                    if !is_ancestor_only {
+                        return Ok(true);
+                    }
                 }
-                Err(error) if !is_loss(&error) => return Err(error),
-                _ => {}
+                Ok(None) => {}
+                Err(error) if is_loss(&error) => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(false)
@@ -205,13 +209,13 @@ impl<'a> PartSource<'a> {
 
     /// Returns whether a file is put aside even if its own path is free.
     pub(super) fn is_always_put_aside(&self, key: &[u8]) -> bool {
-        let is_in_such_repository = || {
+        let is_in_repository_put_aside = || {
             let repositories_put_aside = self.repositories_put_aside.lock();
             !repositories_put_aside.is_empty()
                 && FileGroup::of(&Bytes::copy_from_slice(key))
                     .is_some_and(|group| repositories_put_aside.contains(group.root()))
         };
-        self.aside.is_some() && (self.locations.is_always_put_aside(key) || is_in_such_repository())
+        self.aside.is_some() && (self.locations.is_always_put_aside(key) || is_in_repository_put_aside())
     }
 
     /// Records that a key was restored under another name.

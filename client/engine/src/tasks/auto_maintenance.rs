@@ -181,9 +181,9 @@ impl AutoMaintenance<'_> {
 
         let repair_report = conditions.repair_report.as_ref();
         let is_low_on_space = Box::pin(self.is_low_on_space(saved_state)).await;
-        // With a wrong clock, retention is skipped, and `status` reports the clock. An uncertain one is logged as an
-        // error. Retention needs the list of damaged snapshots, which the repair produces.
+        // Retention needs the list of damaged snapshots, which the repair produces.
         let may_apply_retention = conditions.backup_succeeded && conditions.repair_succeeded;
+        // A wrong clock skips retention silently, because `status` reports it. An uncertain one is logged as an error.
         let is_clock_wrong = saved_state.corrected_time_ms.is_some();
         if may_apply_retention && !is_clock_wrong && self.is_due(saved_state.retention_applied_ms, DAILY_MS) {
             let mut other_computer_error = None;

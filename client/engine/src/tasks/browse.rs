@@ -181,6 +181,7 @@ impl BrowseSource {
         let paths = self.snapshot.iter().flat_map(|listed| &listed.snapshot.paths);
         let folders = Vec::from_iter(paths.filter(|path| path.starts_with(b"/")).flat_map(path::dir));
         let mut common_key = folders.first().cloned().unwrap_or_default();
+        // Go up until the key contains all folders, and is a folder in the tree. A backed-up path may be a file.
         while !common_key.is_empty()
             && (folders.iter().any(|folder| !folder.starts_with(&common_key))
                 || self.reader.get(&common_key).await?.is_none())
@@ -260,8 +261,8 @@ async fn status_in_later_backups(
             return FileStatus::StillExists;
         }
         let is_missing_on_successor = !source.is_from_same_computer(found_in);
-        if is_missing_on_successor && was_excluded_by_own_computer(found_in, current_key, &mut later[index + 1..]).await
-        {
+        let backups_in_between = &mut later[index + 1..];
+        if is_missing_on_successor && was_excluded_by_own_computer(found_in, current_key, backups_in_between).await {
             return FileStatus::Unknown;
         }
         return FileStatus::Deleted;
@@ -352,10 +353,10 @@ impl<'a> HitFilter<'a> {
     async fn accept(&mut self, source: &'a BrowseSource, key: Bytes, entry: Entry) -> Option<SearchHit<'a>> {
         let current_key = source.current_key(&key);
         // A backup has entries for the folders that merely lead to its paths, such as `/home`. Those above a
-        // predecessor's home folder do not exist on its successor. Only a predecessor's key differs from the current
-        // one.
+        // predecessor's home folder do not exist on its successor.
+        let is_from_predecessor = current_key != key;
         let is_above_old_home =
-            || current_key != key && Attributes::of(&entry).is_ok_and(|attributes| attributes.is_ancestor_only);
+            || is_from_predecessor && Attributes::of(&entry).is_ok_and(|attributes| attributes.is_ancestor_only);
         if self.reported_keys.contains(&current_key) || is_above_old_home() {
             return None;
         }

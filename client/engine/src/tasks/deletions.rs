@@ -4,6 +4,9 @@
 //! sampled commits and uses the times that the nodes recorded, so it relies on nothing that the committing device says.
 //! A file is *lost* if it was deleted or rewritten.
 //!
+//! [`LargeDeletion::find`] first looks for *sudden* losses, between samples that follow each other or lie within a day.
+//! Without one, it checks whether half of the files were lost slowly, over the whole period.
+//!
 //! Files are compared by content, so a moved file is not lost. `loss_rule` says how many lost files are a large loss,
 //! and gives more weight to *precious* ones: photos, videos and documents.
 
@@ -47,8 +50,8 @@ pub struct LargeDeletion {
     pub(crate) snapshots: u64,
     /// The number of live files that were deleted or rewritten. The count stops at 5,000.
     pub files: u64,
-    /// Many files were rewritten, or no snapshot is left. An owner rarely does either, so the response to a theft
-    /// reverts changed files to the state before the first such deletion.
+    /// Many files were rewritten, or no snapshot is left. An owner rarely does either. So after a theft, changed files
+    /// are reverted to the state before the first suspicious deletion.
     #[serde(skip)]
     pub(super) is_suspicious: bool,
     /// Many files were rewritten, as by ransomware.
@@ -213,8 +216,8 @@ async fn load_samples(
 ) -> Result<Vec<SampledState>, SessionError> {
     let grace_period = session.access().lock_status().grace_period;
     let from_ms = session.now_ms().saturating_sub(grace_period.max(DEFAULT_GRACE_PERIOD).as_millis() as u64);
-    // With a grace period, a recent state can be pruned already only if the owner has ended that period, which needs
-    // the recovery phrase. That was intended, so such states are skipped.
+    // In a vault with a grace period, skip the states that are already pruned. Only the owner can cause that, by ending
+    // the period with the recovery phrase, so their loss was intended.
     let mut commits =
         Vec::from_iter(commit_log.commits().iter().filter(|commit| grace_period.is_zero() || !commit.is_pruned));
     // Keep the last commit before the searched period as its starting point.
@@ -283,15 +286,13 @@ fn sampled_times(commits: &[&PastCommit]) -> BTreeSet<u64> {
     // Each state lasts from its commit until the next one.
     let mut lifetimes = Vec::from_iter(commits.windows(2).map(|pair| pair[0].time_ms..pair[1].time_ms));
     let mut times = BTreeSet::from_iter(lifetimes.first().map(|lifetime| lifetime.start));
-    times.extend(lifetimes.iter().rev().take(EXTRA_SAMPLES).map(|lifetime| lifetime.start));
-    times.extend(
-        lifetimes
-            .iter()
-            .filter(|lifetime| lifetime.start / DAY_MS != lifetime.end / DAY_MS)
-            .map(|lifetime| lifetime.start),
-    );
+    let newest = lifetimes.iter().rev().take(EXTRA_SAMPLES);
+    let last_of_each_day = lifetimes.iter().filter(|lifetime| lifetime.start / DAY_MS != lifetime.end / DAY_MS);
+    times.extend(newest.chain(last_of_each_day).map(|lifetime| lifetime.start));
+
     lifetimes.sort_by_key(|lifetime| lifetime.end - lifetime.start);
-    times.extend(lifetimes.iter().rev().take(EXTRA_SAMPLES).map(|lifetime| lifetime.start));
+    let longest_lived = lifetimes.iter().rev().take(EXTRA_SAMPLES);
+    times.extend(longest_lived.map(|lifetime| lifetime.start));
     times
 }
 
@@ -338,6 +339,7 @@ struct LostFiles {
     rewritten: LossCounts,
     /// The number of changed or deleted files that never count as lost, such as caches.
     ignored_count: u64,
+    /// A sample of the rewritten pictures, to check whether only their tags were edited.
     pictures: RewrittenPictures,
 }
 

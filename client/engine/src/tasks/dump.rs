@@ -126,7 +126,8 @@ impl Dumper<'_> {
     }
 
     async fn write_archive(&mut self, key: Bytes, mut archive: impl Archive) -> Result<ArchiveOutput, TaskError> {
-        self.add_tree(key, 0, &mut archive).await?;
+        let prefix_len = 0;
+        self.add_tree(key, prefix_len, &mut archive).await?;
         Ok(simulated::block_in_place(|| archive.finish())?)
     }
 
@@ -207,11 +208,12 @@ impl Dumper<'_> {
     ) -> Result<Option<SessionError>, SessionError> {
         contents.begin_file(member.bytes()).await?;
         if self.is_link_to_lost_file(member) {
-            self.first_loss(member).await
+            // The link's target is not intact in the archive. This name can have the content if that is readable now.
+            self.test_read(member).await
         } else if member.bytes() <= MAX_BUFFERED_BYTES {
             contents.buffer_file().await
         } else if may_have_lost_large_file || self.report.lost_count > 0 {
-            self.first_loss(member).await
+            self.test_read(member).await
         } else {
             Ok(None)
         }
@@ -225,7 +227,7 @@ impl Dumper<'_> {
 
     /// Reads a file and discards the data. Returns the first error that means data loss, if any, and fails on any
     /// other.
-    async fn first_loss(&self, member: &ArchiveMember) -> Result<Option<SessionError>, SessionError> {
+    async fn test_read(&self, member: &ArchiveMember) -> Result<Option<SessionError>, SessionError> {
         let mut stream = self.reader.open(member.entry.clone()).stream(0..u64::MAX);
         while let Some(bytes) = stream.next().await {
             if let Err(why) = bytes {
@@ -235,6 +237,7 @@ impl Dumper<'_> {
         Ok(None)
     }
 
+    /// Remembers a lost file if it has hard links, so that they are not written as links to it.
     fn record_lost_link_target(&mut self, member: &ArchiveMember) {
         if member.attributes.hard_link_file_system.is_some() {
             self.lost_files.insert(member.key.clone());

@@ -102,7 +102,7 @@ struct Copier<'a> {
     journal: &'a JobJournal,
     progress: &'a Progress,
     source: Reader,
-    /// `None` when the live files are copied.
+    /// The new snapshot, or `None` when the live files are copied.
     snapshot: Option<PartialSnapshot>,
 }
 
@@ -136,6 +136,7 @@ impl PartialSnapshot {
         });
         let diff_base_id = original.diff_base.files.as_ref().map_or([0; 32], |root| root.id.0);
 
+        // A checkpoint can be resumed only if the local journal still has its position. Otherwise it is just replaced.
         let mut starting_point = find_copy(&original.diff_base, new_snapshots);
         let mut copied_through = Bytes::new();
         if let Some(checkpoint) = last_checkpoint {
@@ -164,13 +165,13 @@ impl Copier<'_> {
                 Some(entry) => Some(self.copy_content(entry, &mut small_files).await?),
                 None => None,
             };
-            // An entry is added to the snapshot or removed from it, or else added to the live files. Those have no
-            // removals, because they are copied as a diff against an empty tree.
             match (&mut self.snapshot, entry.zip(file)) {
+                // The snapshot gains or loses an entry.
                 (Some(partial), Some((entry, file))) => {
                     self.writer.add_file_to_draft(&mut partial.draft, key.clone(), entry, file).await?
                 }
                 (Some(partial), None) => self.writer.set_in_draft(&mut partial.draft, key.clone(), None).await?,
+                // The live files only gain entries, because they are copied as a diff against an empty tree.
                 (None, Some((mut entry, file))) => {
                     resumable::set_content(self.writer, &mut entry, file).await?;
                     self.writer.put_entry(key.clone(), entry).await?;
@@ -310,13 +311,15 @@ impl<'a> VaultMove<'a> {
         let mut differences = base_reader.differences(&source);
         let mut copier = Copier { writer: &mut *writer, journal, progress, source, snapshot: Some(partial) };
         while let Some(mut batch) = next_batch(&mut differences).await? {
+            // Skip the entries that an earlier run has copied, but count them as progress.
             let already_copied = batch.drain(..batch.partition_point(|(key, _)| *key <= resume_after_key));
             Progress::add(&progress.bytes_read, already_copied.filter_map(|(_, entry)| Some(entry?.size)).sum());
             copier.copy(batch).await?;
         }
         if let Some(PartialSnapshot { mut draft, last_checkpoint_key, .. }) = copier.snapshot {
             // A snapshot of an untrusted guest must stay untrusted, or it could become "latest".
-            let guest_signer = listed.guest.filter(|_| !self.from.snapshot_list().counts_as_own(listed));
+            let is_by_untrusted_guest = listed.guest.is_some() && !self.from.snapshot_list().counts_as_own(listed);
+            let guest_signer = if is_by_untrusted_guest { listed.guest } else { None };
             writer
                 .save_snapshot_as(guest_signer, &mut draft, listed.snapshot.clone().clipped(), last_checkpoint_key)
                 .await?;
@@ -360,6 +363,7 @@ impl<'a> VaultMove<'a> {
                 find_copy(snapshot, &existing).ok_or_else(|| TaskError::NotCopied(format!("snapshot {id}").into()))?;
             comparer(self.source_reader(snapshot), &state.at(copy)).compare(&self.source_reader(diff_base)).await?;
         }
+        // The live files have no diff base, so they are compared in full.
         comparer(self.live_files(), &state).compare(&self.source_reader(&Snapshot::default())).await?;
         journal.clear();
         Ok(MoveReport { snapshots: self.snapshots.len() as u64, files: self.state.file_count })

@@ -78,8 +78,8 @@ pub struct Prune {
     plan: PrunePlan,
     /// The plan was made for this writer's base.
     writer: Writer,
-    /// The writer's base is not a committed state. The last prune did not know it, and so may have sent stripes that it
-    /// refers to into the nodes' trash. The nodes must then be asked to keep those stripes.
+    /// The nodes must be asked to keep the stripes of the writer's base. This is needed if that base is not a committed
+    /// state: the last prune did not know of it, and may have sent some of its stripes to the nodes' trash.
     must_hold_stripes: bool,
     ends_grace_period: bool,
     accept_loss: Vec<String>,
@@ -328,7 +328,8 @@ async fn abandon_lost_state(
 ) -> Result<Writer, TaskError> {
     let Some(lost) = session.history().lost_state().await? else { return Err(open_error.into()) };
     let absent = UnavailableNodes::classify(session, lost.absent_nodes);
-    if matches!(absent, UnavailableNodes::Unreachable(_)) || !options.accepts(LOSS_OF_STATE) {
+    let nodes_may_return = matches!(absent, UnavailableNodes::Unreachable(_));
+    if nodes_may_return || !options.accepts(LOSS_OF_STATE) {
         return Err(TaskError::LostState {
             committed_ms: lost.committed_ms,
             absent,
@@ -345,9 +346,8 @@ fn check_losses_accepted(losses: &VaultLosses, accepted: &[String], absent: Unav
     if losses.is_transient {
         return Err(TaskError::LossWasTemporary);
     }
-    // `--accept-loss` without a value means `LOSS_OF_COMMITS`. A script may pass that on every run, so it must not give
-    // up a commit that is only unreachable. It therefore covers an unreadable commit only if no offline node may hold
-    // it.
+    // `LOSS_OF_COMMITS` also covers an unreadable commit, but only if no offline node may hold that commit. It is the
+    // default value of `--accept-loss`, so a script may pass it on every run.
     let covers = |name: &str, loss: &TreeLoss| {
         loss.tree.is_named(name) || (name == LOSS_OF_COMMITS && loss.is_commit() && losses.unavailable_nodes == 0)
     };

@@ -99,6 +99,7 @@ impl RetentionPolicy {
             }
         }
 
+        // Apply `keep_within` and `keep_tag`, going from the newest snapshot to the oldest.
         let mut newer_ms = None;
         let mut window_start_ms = u64::MAX;
         for (index, snapshot) in snapshots.iter().enumerate().rev() {

@@ -1,10 +1,19 @@
 //! Resolves what the user has typed to snapshots: an id prefix, "latest", or a filter by host, tag and path.
 //!
-//! All commands that take a snapshot use these functions, so "latest" means the same everywhere. It prefers complete
-//! snapshots of trusted devices that are not dated in the future. The trusted devices are the owner's, and the guests
-//! that make the owner's nightly backups.
+//! | to | use |
+//! |---|---|
+//! | apply `--host`, `--tag` and `--path` | [`SnapshotFilter`] |
+//! | resolve an id or "latest" | [`pick`] |
+//! | do the same for a command that reads certain paths, preferring this computer's backups | [`pick_for_paths`] |
+//! | list the snapshots that a user who asks for "latest" may also want | [`other_latest_snapshots`] |
+//! | find an earlier version of a file that changed while it was backed up | [`last_stable_version`] |
 //!
-//! A snapshot's *roots* are the paths that it was made of.
+//! All commands use these functions, so "latest" means the same everywhere. It prefers complete snapshots of *trusted*
+//! devices that are not dated in the future. The trusted devices are the owner's, and the guests that make the owner's
+//! nightly backups.
+//!
+//! A snapshot's *roots* are the paths that were backed up. A snapshot *covers* the paths at or below its roots, and
+//! also *overlaps* the folders above them. So a snapshot of `/data/user` covers `/data/user/a`, and overlaps `/data`.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::{OsStr, OsString};
@@ -33,7 +42,7 @@ pub struct SnapshotFilter {
     pub host: Option<String>,
     /// Matches only snapshots with all of these tags.
     pub tag: Vec<String>,
-    /// Matches only snapshots that were made of all of these paths.
+    /// Matches only snapshots that have all of these paths as roots.
     pub path: Vec<PathBuf>,
 }
 
@@ -48,7 +57,7 @@ impl SnapshotFilter {
         self.host().is_none() && self.tag.is_empty() && self.path.is_empty()
     }
 
-    /// Returns the matching snapshots. If there are snapshots but none matches, fails with the criteria.
+    /// Returns the matching snapshots. If there are snapshots but none matches, the error lists the criteria.
     pub fn apply(&self, all: &[ListedSnapshot]) -> Result<Vec<ListedSnapshot>, TaskError> {
         let mut matching = all.to_vec();
         let mut criteria = Vec::new();
@@ -88,26 +97,31 @@ fn retain_snapshots_with_root(snapshots: &mut Vec<ListedSnapshot>, path: &Path) 
     resolved_path
 }
 
+/// Returns whether a snapshot is by one of the owner's devices, or by a guest that makes the owner's nightly backups.
 fn is_trusted(session: &Session, listed: &ListedSnapshot) -> bool {
     session.snapshot_list().counts_as_own(listed)
 }
 
-/// Returns a predicate for snapshots with the `wanted` name. Case matters only if some snapshot has that exact name.
+/// Returns a predicate that accepts the snapshots with the `wanted` host name or tag. `names_of` lists a snapshot's
+/// host name or tags.
+///
+/// If any of `all` snapshots has exactly that name, only exact matches are accepted. Otherwise case is ignored, so that
+/// `laptop` finds `Laptop`.
 fn name_predicate(
     all: &[ListedSnapshot],
     wanted: &str,
-    names: fn(&Snapshot) -> Vec<&str>,
+    names_of: fn(&Snapshot) -> Vec<&str>,
 ) -> impl Fn(&ListedSnapshot) -> bool {
     let matches_exactly = move |listed: &ListedSnapshot| {
-        names(&listed.snapshot).iter().any(|name| text::composed(name) == text::composed(wanted))
+        names_of(&listed.snapshot).iter().any(|name| text::composed(name) == text::composed(wanted))
     };
     let matches_roughly =
-        move |listed: &ListedSnapshot| names(&listed.snapshot).iter().any(|name| text::same_name(name, wanted));
+        move |listed: &ListedSnapshot| names_of(&listed.snapshot).iter().any(|name| text::same_name(name, wanted));
     let has_exact_match = all.iter().any(matches_exactly);
     move |listed| if has_exact_match { matches_exactly(listed) } else { matches_roughly(listed) }
 }
 
-/// Whether `path` is inside one of the snapshot's paths.
+/// Returns whether `path` is at or below one of the snapshot's roots.
 fn covers(snapshot: &Snapshot, path: &Path) -> bool {
     snapshot.paths.iter().any(|root| is_within(path.as_os_str().as_bytes(), root))
 }
@@ -129,16 +143,16 @@ impl TypedPath {
         Self { meanings: [Path::new("/").join(path), as_stored(&resolved_path)] }
     }
 
-    /// Whether the path, in either meaning, lies inside one of the snapshot's roots.
-    fn is_inside(&self, snapshot: &Snapshot) -> bool {
+    /// Returns whether the snapshot covers the path, in either meaning.
+    fn is_covered_by(&self, snapshot: &Snapshot) -> bool {
         self.meanings.iter().any(|path| covers(snapshot, path))
     }
 
-    /// Whether the path, in either meaning, lies inside one of the snapshot's roots or contains one.
+    /// Returns whether the path, in either meaning, is covered by the snapshot or contains one of its roots.
     fn overlaps(&self, snapshot: &Snapshot) -> bool {
         let contains_root =
             |path: &PathBuf| snapshot.paths.iter().any(|root| is_within(root, path.as_os_str().as_bytes()));
-        self.is_inside(snapshot) || self.meanings.iter().any(contains_root)
+        self.is_covered_by(snapshot) || self.meanings.iter().any(contains_root)
     }
 }
 
@@ -147,10 +161,10 @@ fn overlaps_all(snapshot: &Snapshot, typed_paths: &[TypedPath]) -> bool {
 }
 
 fn covers_all(snapshot: &Snapshot, typed_paths: &[TypedPath]) -> bool {
-    typed_paths.iter().all(|path| path.is_inside(snapshot))
+    typed_paths.iter().all(|path| path.is_covered_by(snapshot))
 }
 
-/// If `name` is "latest", keeps only the snapshots that overlap each of `paths`, unless there are none.
+/// If `name` is "latest", keeps only the snapshots that overlap all `paths`. If no snapshot does, all are kept.
 pub fn narrow_latest_to_paths(snapshots: &mut Vec<ListedSnapshot>, name: &str, paths: &[OsString]) {
     let typed_paths: Vec<_> = paths.iter().map(TypedPath::new).collect();
     if name == "latest" && snapshots.iter().any(|listed| overlaps_all(&listed.snapshot, &typed_paths)) {
@@ -158,8 +172,13 @@ pub fn narrow_latest_to_paths(snapshots: &mut Vec<ListedSnapshot>, name: &str, p
     }
 }
 
-/// Like [`pick`], for a command that reads these `paths`. Then "latest" is this computer's own backup of them, if it
-/// has one that is not stale, and otherwise the newest backup of them.
+/// Like [`pick`], for a command that reads these `paths`. "latest" is then picked from the first of these sets that
+/// has a suitable backup:
+///
+/// 1. this computer's backups of the paths
+/// 2. the backups of the paths by the lost computers that this one has replaced
+/// 3. any computer's backups of the paths
+/// 4. all snapshots
 pub fn pick_for_paths<'k>(
     observer: &dyn Observer,
     session: &Session,
@@ -170,19 +189,22 @@ pub fn pick_for_paths<'k>(
     if name != "latest" || paths.is_empty() {
         return pick(observer, session, snapshots, name);
     }
-    let mut candidates = fresh_own_backups(session, snapshots, paths);
+    let mut candidates = own_backups_if_suitable(session, snapshots, paths);
     if candidates.is_empty() {
         candidates = snapshots.to_vec();
         narrow_latest_to_paths(&mut candidates, name, paths);
     }
     let picked = pick(observer, session, &candidates, name)?;
+    // `candidates` has clones, so return the original.
     snapshots.iter().find(|listed| listed.key == picked.key).ok_or(TaskError::NoSnapshot)
 }
 
-/// Returns this computer's backups of `paths`, or else those of the lost computers that it has replaced. A set is
-/// returned whole if one of its backups is complete, not stale, and covers enough of the paths. If neither set has
-/// such a backup, the result is empty.
-fn fresh_own_backups(session: &Session, snapshots: &[ListedSnapshot], paths: &[OsString]) -> Vec<ListedSnapshot> {
+/// Returns this computer's backups that overlap all `paths`, provided that at least one of them is suitable. Otherwise
+/// it tries the same with the lost computers that this one has replaced. If that fails too, the result is empty.
+///
+/// A backup is *suitable* if it is complete, is not stale, and covers all paths. The last condition is dropped if no
+/// snapshot in the vault meets it.
+fn own_backups_if_suitable(session: &Session, snapshots: &[ListedSnapshot], paths: &[OsString]) -> Vec<ListedSnapshot> {
     let now_ms = session.now_ms();
     let devices = own_devices(session);
     let own_snapshots =
@@ -196,21 +218,23 @@ fn fresh_own_backups(session: &Session, snapshots: &[ListedSnapshot], paths: &[O
     let typed_paths: Vec<_> = paths.iter().map(TypedPath::new).collect();
     // A backup of only part of the paths must not win over another computer's backup of all of them.
     let must_cover_all = snapshots.iter().any(|listed| covers_all(&listed.snapshot, &typed_paths));
-    let is_fresh = |listed: &ListedSnapshot| {
-        let covers_enough = !must_cover_all || covers_all(&listed.snapshot, &typed_paths);
-        covers_enough && complete_backup_time_ms(listed, now_ms).is_some_and(|made_ms| made_ms >= stale_before_ms)
+    let is_suitable = |listed: &ListedSnapshot| {
+        if must_cover_all && !covers_all(&listed.snapshot, &typed_paths) {
+            return false;
+        }
+        complete_backup_time_ms(listed, now_ms).is_some_and(|made_ms| made_ms >= stale_before_ms)
     };
     for mut backups in [own_snapshots, inherited_snapshots] {
         backups.retain(|listed| overlaps_all(&listed.snapshot, &typed_paths));
-        if backups.iter().copied().any(is_fresh) {
+        if backups.iter().copied().any(is_suitable) {
             return backups.into_iter().cloned().collect();
         }
     }
     Vec::new()
 }
 
-/// Returns the time before which a backup is stale. With a schedule, that is eight days before the computer's newest
-/// backup, so the backups of a folder that was dropped from the schedule become stale. Without one, no backup is stale.
+/// Returns the time before which a backup is *stale*: eight days before this computer's newest backup. The backups of a
+/// folder thus become stale once it is dropped from the nightly backup. Without a nightly backup, none is ever stale.
 fn stale_before_ms(session: &Session, own_snapshots: &[&ListedSnapshot], now_ms: u64) -> u64 {
     let has_schedule = session.folder().shared_folder().nightly_profile().exists();
     if !has_schedule {
@@ -222,11 +246,12 @@ fn stale_before_ms(session: &Session, own_snapshots: &[&ListedSnapshot], now_ms:
 
 /// Returns whether this computer, which has these `devices`, has made a snapshot.
 fn is_by_this_computer(session: &Session, devices: &BTreeSet<DeviceId>, listed: &ListedSnapshot) -> bool {
+    // A backup that was made with `--host` records no device, so its host name decides.
     let Some(signer) = signer_of(listed) else { return hosts::has_used_host_name(session, &listed.snapshot.host) };
     if devices.contains(&signer) {
         return true;
     }
-    // A revoked but still trusted key with this host name may have made this computer's nightly backups earlier.
+    // The signer may be this computer's former key for nightly backups: revoked, still trusted, with this host name.
     let is_revoked = session.cluster().members().table().vault_states().has_revoked(session.vault_id(), signer);
     is_revoked && is_trusted(session, listed) && listed.snapshot.host == session.host()
 }
@@ -239,7 +264,8 @@ fn complete_backup_time_ms(listed: &ListedSnapshot, now_ms: u64) -> Option<u64> 
         .then(|| snapshot.made_ms(now_ms))
 }
 
-/// Finds `name` among snapshots sorted by time. It is "latest", or the first digits of an id.
+/// Finds the snapshot that `name` means: "latest", or the first digits of an id. `snapshots` must be sorted by time.
+/// The `observer` is warned if the result may not be what the user expects.
 pub fn pick<'k>(
     observer: &dyn Observer,
     session: &Session,
@@ -256,17 +282,23 @@ pub fn pick<'k>(
         observer.notice(Notice::Incomplete(picked));
     }
     if name == "latest" {
-        explain_latest(observer, session, snapshots, picked);
+        warn_about_latest(observer, session, snapshots, picked);
     }
     Ok(picked)
 }
 
 /// Warns if "latest" has skipped a newer snapshot, or has picked one that an untrusted guest made.
-fn explain_latest(observer: &dyn Observer, session: &Session, snapshots: &[ListedSnapshot], picked: &ListedSnapshot) {
+fn warn_about_latest(
+    observer: &dyn Observer,
+    session: &Session,
+    snapshots: &[ListedSnapshot],
+    picked: &ListedSnapshot,
+) {
     if let Some(ahead) = snapshots.iter().find(|listed| is_skipped_as_future(session, listed, picked)) {
         observer.notice(Notice::FutureSnapshotSkipped { ahead, picked });
     }
     let table = session.cluster().members().view().table;
+    // The vault distrusts a key that was revoked because a thief may have it.
     let is_by_stolen_key = |listed: &&ListedSnapshot| {
         listed.guest.is_some_and(|guest| table.vault_states().distrusts(session.vault_id(), guest))
     };
@@ -279,8 +311,8 @@ fn explain_latest(observer: &dyn Observer, session: &Session, snapshots: &[Liste
     }
 }
 
-/// Finds the same device's newest snapshot before `current` in which the file at `path` did not change while it was
-/// read.
+/// Finds the last snapshot before `current` that has a *stable* version of the file at `path`: one that did not change
+/// while the backup read it. Only the snapshots of the same device among `all` are searched.
 pub async fn last_stable_version<'k>(
     session: &Session,
     state: &State,
@@ -288,11 +320,11 @@ pub async fn last_stable_version<'k>(
     path: &str,
 ) -> Option<&'k ListedSnapshot> {
     let earlier = &all[..all.iter().position(|other| other.key == current.key)?];
-    for older in earlier
-        .iter()
-        .rev()
-        .filter(|older| (older.guest, older.snapshot.device) == (current.guest, current.snapshot.device))
-    {
+    for older in earlier.iter().rev() {
+        let is_by_same_device = older.guest == current.guest && older.snapshot.device == current.snapshot.device;
+        if !is_by_same_device {
+            continue;
+        }
         let found = session.reader(&state.at(&older.snapshot)).lookup(path).await;
         if matches!(found, Ok(Some((_, entry))) if Attributes::changed_while_read(&entry).is_none()) {
             return Some(older);
@@ -318,7 +350,8 @@ fn pick_by_id<'k>(snapshots: &'k [ListedSnapshot], name: &str) -> Result<&'k Lis
     })
 }
 
-/// Finds a forgotten snapshot by name. 'latest' prefers complete snapshots to those of interrupted backups.
+/// Finds a forgotten snapshot by its id, or "latest". That prefers a complete snapshot, then one that is not dated in
+/// the future, and then the newest.
 pub(crate) fn pick_forgotten<'k>(
     forgotten: &'k [ListedSnapshot],
     name: &str,
@@ -333,9 +366,11 @@ pub(crate) fn pick_forgotten<'k>(
     forgotten.iter().max_by_key(rank).ok_or(TaskError::NoneForgotten)
 }
 
-/// Returns the newest snapshots of other folders and hosts than those of `picked`, for a hint to users who assume that
-/// "latest" contains everything. A new computer may have the name and folders of a lost one, so a far larger snapshot
-/// of another device is included too. Returns none if the `asked` paths all lie within `picked`.
+/// Returns the snapshots to mention besides `picked`, because users assume that "latest" contains everything. There are
+/// none if the user has `asked` for certain paths, and `picked` covers them all.
+///
+/// Going from the newest to the oldest, a complete snapshot is added if it has a root that is not *mentioned* yet. A
+/// root is mentioned if `picked` or an added snapshot covers it and has the same host name.
 #[must_use]
 pub fn other_latest_snapshots<'k>(
     snapshots: &'k [ListedSnapshot],
@@ -343,37 +378,42 @@ pub fn other_latest_snapshots<'k>(
     asked: &[OsString],
 ) -> Vec<&'k ListedSnapshot> {
     const MAX_HINTS: usize = 5;
-    if !asked.is_empty() && asked.iter().all(|path| TypedPath::new(path).is_inside(&picked.snapshot)) {
+    let covers_asked_paths = asked.iter().all(|path| TypedPath::new(path).is_covered_by(&picked.snapshot));
+    if !asked.is_empty() && covers_asked_paths {
         return Vec::new();
     }
     let mut hints = Vec::<&ListedSnapshot>::new();
+    // A series is the snapshots with one device and the same roots.
     let mut seen_series = HashSet::from([(picked.snapshot.device, &picked.snapshot.paths)]);
     for listed in snapshots.iter().rev().filter(|listed| listed.snapshot.complete) {
         let candidate = &listed.snapshot;
         let is_newest_of_series = seen_series.insert((candidate.device, &candidate.paths));
-        let is_mentioned = |root: &[u8]| {
-            let mut mentioned_snapshots = hints.iter().chain([&picked]).map(|mentioned| &mentioned.snapshot);
-            mentioned_snapshots.any(|mentioned| {
-                let may_be_of_lost_computer =
-                    is_newest_of_series && is_far_larger_by_other_device(candidate, mentioned);
-                !may_be_of_lost_computer && has_path_of_host(mentioned, root, &candidate.host)
-            })
-        };
-        let has_new_root = || candidate.paths.iter().any(|root| !is_mentioned(root));
-        if hints.len() < MAX_HINTS && has_new_root() {
+        let mut mentioned = vec![&picked.snapshot];
+        mentioned.extend(hints.iter().copied().map(|hint| &hint.snapshot));
+        if is_newest_of_series {
+            // A new computer may have the host name and the folders of a lost one. Its small first backup must not hide
+            // the lost computer's last one.
+            mentioned.retain(|other| !is_far_larger_by_other_device(candidate, other));
+        }
+        let is_mentioned =
+            |root: &[u8]| mentioned.iter().any(|other| covers_path_of_host(other, root, &candidate.host));
+        if candidate.paths.iter().any(|root| !is_mentioned(root)) {
             hints.push(listed);
+        }
+        if hints.len() == MAX_HINTS {
+            break;
         }
     }
     hints
 }
 
-/// Whether another device made `candidate`, and it is more than twice as large as `mentioned`.
+/// Returns whether another device made `candidate`, and it is more than twice as large as `mentioned`.
 fn is_far_larger_by_other_device(candidate: &Snapshot, mentioned: &Snapshot) -> bool {
     mentioned.device != candidate.device && mentioned.size() < candidate.size() / 2
 }
 
-/// Whether a snapshot is of this host and includes this path, as one of `/data` includes `/data/user`.
-fn has_path_of_host(snapshot: &Snapshot, path: &[u8], host: &str) -> bool {
+/// Returns whether a snapshot has this host name and covers this path.
+fn covers_path_of_host(snapshot: &Snapshot, path: &[u8], host: &str) -> bool {
     snapshot.host == host && covers(snapshot, Path::new(&OsStr::from_bytes(path)))
 }
 

@@ -175,8 +175,7 @@ async fn remaining_losses(session: &Session) -> Result<(u64, Vec<LargeDeletion>)
 
 /// Undoes the thief's changes after `since_ms`. Without that time, the commit log decides what is undone.
 async fn undo(session: &Session, commit_log: &CommitLog, since_ms: Option<u64>) -> Result<UndoReport, SessionError> {
-    // `distrust` makes the undo build on nothing that was written after `restore_to_ms`, as the thief may have written
-    // it.
+    // With `distrust`, the undo reuses nothing that was written after `restore_to_ms`, as that may be the thief's.
     let mut options = UndoOptions { distrust: true, ..UndoOptions::since(since_ms.unwrap_or(0)) };
     if since_ms.is_none() {
         // Changed files go back to before the attack. Deleted ones come back from the whole grace period.

@@ -30,7 +30,8 @@ impl<'a> AvailableBackups<'a> {
         let state = session.state().await?;
         let (mut all, unreadable) = session.snapshot_list().readable(&state).await?;
         let mut may_be_incomplete = unreadable.lost_entries > 0 || state.freshness != Freshness::Current;
-        if plan.parts.iter().chain(&plan.superseded).any(|part| all.iter().all(|listed| listed.id != part.snapshot)) {
+        let is_unlisted = |part: &PlanPart| all.iter().all(|listed| listed.id != part.snapshot);
+        if plan.parts.iter().chain(&plan.superseded).any(is_unlisted) {
             match session.history().past().await.forgotten_snapshots(&state).await {
                 Ok(forgotten) => all.extend(forgotten),
                 // The part that needs it becomes a gap, and the other parts are still restored.

@@ -1,10 +1,12 @@
 //! The maintenance steps that search new backups for *large losses*: many files deleted or rewritten since the backup
 //! before. A loss raises an alarm, and protects the earlier backup from retention for 90 days.
 //!
-//! Other computers' backups are compared here too. They may be signed by a guest key, and a thief who has that key
-//! cannot be trusted to report a loss. A compared backup is recorded as *seen*, with the time. Retention never forgets
-//! an unseen backup of another computer's guest, and counts its age from when it was seen, since a guest can forge the
-//! date. The losses of other computers are stored as *notes*, the vault's trusted records about its computers.
+//! `detect_own_losses` searches this computer's backups. `detect_losses_of_others` searches those of other computers,
+//! because a thief with their guest keys would not report a loss. It stores what it finds as *notes*, the vault's
+//! trusted records about its computers.
+//!
+//! Another computer's backup is *seen* once it has been compared. If a guest has signed it, its date may be forged. So
+//! retention never forgets it while it is unseen, and counts its age from when it was seen.
 
 use super::policy::applies_own_retention;
 use super::state::FirstSeenTimes;
@@ -46,8 +48,8 @@ impl AutoMaintenance<'_> {
         else {
             return Ok(None);
         };
-        // This is the first step that knows of a complete backup. The nodes get its time, so that other members can be
-        // notified if the backups stop. Their times, which the nodes return, are not needed here.
+        // Report the time of this complete backup to the nodes, so that other members can be notified if the backups
+        // stop. The reply, which has those members' times, is not needed here.
         session.maintenance().exchange_last_backups(Some(now_ms)).await;
 
         // Besides this run's backups, compare those since the last comparison: manual ones, and those of a killed run.
@@ -199,15 +201,9 @@ impl UnseenBackupSearch<'_> {
             let found_ms = self.loss_found_ms(backup);
             let is_recent = self.now_ms.saturating_sub(found_ms) < DELETED_FILE_RETENTION_MS;
             if is_recent {
-                let mut new_losses = match find_large_losses(
-                    self.session,
-                    self.vault_state,
-                    &backups[..index],
-                    backup,
-                    found_ms,
-                )
-                .await
-                {
+                let earlier = &backups[..index];
+                let compared = find_large_losses(self.session, self.vault_state, earlier, backup, found_ms).await;
+                let mut new_losses = match compared {
                     Ok(new_losses) => new_losses,
                     Err(error) => {
                         self.last_error = Some(error);
@@ -215,7 +211,7 @@ impl UnseenBackupSearch<'_> {
                     }
                 };
                 new_losses.retain(|loss| !loss.is_among(&losses));
-                // A flood of losses must not evict the first one, which points to the undamaged files.
+                // At the limit, drop the new losses and keep the first one, which points to the undamaged files.
                 new_losses.truncate(MAX_LOSSES.saturating_sub(losses.len()));
                 losses.append(&mut new_losses);
             }

@@ -199,17 +199,19 @@ impl RetentionContext<'_> {
             return BackupDecision::Keep;
         }
         let is_wanted = calendar_times.contains(&backup.time_ms()) || self.is_young(backup);
-        // After an undone `--erase`, a more complete backup with the same date follows. It can replace a wanted backup,
-        // unless a thief may have made it.
+        // After an undone `--erase`, the next snapshot is the same backup with more files, and has the same date. It
+        // can replace even a wanted backup, unless a thief may have made it.
         let is_superseded = next.time_ms() == backup.time_ms() && !self.is_untrusted(backup.listed);
         if is_wanted && !is_superseded {
             return BackupDecision::Keep;
         }
 
-        if backup.preference.consent == RetentionConsent::Undecided {
-            return BackupDecision::AwaitConsent;
+        match backup.preference.consent {
+            RetentionConsent::Undecided => return BackupDecision::AwaitConsent,
+            RetentionConsent::Refused => return BackupDecision::Keep,
+            RetentionConsent::Given => {}
         }
-        if backup.preference.consent != RetentionConsent::Given || backup.carries_longer_preference {
+        if backup.carries_longer_preference {
             return BackupDecision::Keep;
         }
 
@@ -222,6 +224,7 @@ impl RetentionContext<'_> {
         BackupDecision::Candidate(self.protected_files(backup, next_distinct_backup))
     }
 
+    /// Returns whether a backup is at most `MIN_AGE_MS` old.
     fn is_young(&self, backup: &EligibleBackup<'_>) -> bool {
         let age_from_ms = if self.is_untrusted(backup.listed) { backup.in_vault_since_ms } else { backup.time_ms() };
         self.now_ms.saturating_sub(age_from_ms) <= MIN_AGE_MS
@@ -250,7 +253,8 @@ impl RetentionContext<'_> {
                 continue;
             }
             let series_id = series_of(listed);
-            if !self.is_scheduled(backup, &series_id, series_by_id.contains_key(&series_id)) {
+            let has_later_scheduled_backup = series_by_id.contains_key(&series_id);
+            if !self.is_scheduled(backup, &series_id, has_later_scheduled_backup) {
                 continue;
             }
             let made_ms = listed.snapshot.made_ms(self.now_ms);
@@ -371,8 +375,9 @@ impl RetentionContext<'_> {
 
     /// Decides which of a candidate's files must survive in the `next` backup.
     fn protected_files(&self, backup: &EligibleBackup<'_>, next: &EligibleBackup<'_>) -> ProtectedFiles {
-        if self.now_ms.saturating_sub(backup.in_vault_since_ms.max(next.in_vault_since_ms)) >= DELETED_FILE_RETENTION_MS
-        {
+        // A file that only `backup` has counts as deleted since both backups have been in the vault.
+        let deleted_ms = backup.in_vault_since_ms.max(next.in_vault_since_ms);
+        if self.now_ms.saturating_sub(deleted_ms) >= DELETED_FILE_RETENTION_MS {
             ProtectedFiles::Nothing
         } else if self.is_untrusted(backup.listed) {
             ProtectedFiles::EveryVersion
@@ -412,9 +417,9 @@ impl RetentionContext<'_> {
         for group in positions.chunk_by(|left, right| periods_at(left) == periods_at(right)) {
             let policy = calendar_policy(periods_at(&group[0]));
             for zone in zones.iter().flatten() {
-                for (position, reasons_to_keep) in
-                    group.iter().zip(policy.reasons(&dated_snapshots[group_start..], zone))
-                {
+                // The policy sees this group and all later backups, but only its results for this group are used.
+                let reasons = policy.reasons(&dated_snapshots[group_start..], zone);
+                for (position, reasons_to_keep) in group.iter().zip(reasons) {
                     if !reasons_to_keep.is_empty() {
                         kept_positions.insert(*position);
                     }
@@ -446,23 +451,25 @@ fn calendar_policy(periods: RetentionPeriods) -> RetentionPolicy {
     }
 }
 
-/// Returns the positions of the backups of each host name that was in use at the same time as another. Those may be two
-/// computers with one key, so each name also gets its own calendar. Names that follow each other are a renamed
-/// computer.
+/// Returns the positions of the backups of each host name that was in use at the same time as another.
+///
+/// Names that alternate, as in A, B, A, B, may be two computers with one key. So each also gets its own calendar. Names
+/// that follow each other, as in A, A, B, B, are a renamed computer, and are not returned.
 fn concurrent_hosts(series: &[EligibleBackup<'_>]) -> Vec<Vec<usize>> {
     let mut hosts = BTreeMap::<&str, Vec<usize>>::new();
     for (position, backup) in series.iter().enumerate() {
         hosts.entry(&backup.listed.snapshot.host).or_default().push(position);
     }
     let mut hosts = Vec::from_iter(hosts.into_values());
+    // Order the names by their first backups.
     hosts.sort();
     let mut last_earlier_position = 0;
     hosts.retain(|positions| {
         let last = positions[positions.len() - 1];
-        // A name is concurrent if it begins before an earlier name has ended, or if its backups are not consecutive.
-        let is_concurrent = positions[0] < last_earlier_position || last - positions[0] >= positions.len();
+        let begins_before_earlier_name_ends = positions[0] < last_earlier_position;
+        let is_interrupted_by_other_name = last - positions[0] >= positions.len();
         last_earlier_position = last_earlier_position.max(last);
-        is_concurrent
+        begins_before_earlier_name_ends || is_interrupted_by_other_name
     });
     hosts
 }

@@ -41,7 +41,10 @@ impl AutoMaintenance<'_> {
         self.sync_losses(&mut notes, saved_state);
         // These two changes allow backups to be deleted, so they need the right time.
         if clock == ClockStatus::Correct {
-            let is_expired_loss = |note: &ComputerNote| matches!(note, ComputerNote::Loss(loss) if !loss.is_within_protection_period(self.started_ms));
+            let is_expired_loss = |note: &ComputerNote| match note {
+                ComputerNote::Loss(loss) => !loss.is_within_protection_period(self.started_ms),
+                _ => false,
+            };
             notes.remove(|_, note| is_expired_loss(note));
             self.record_notifications(&mut notes, saved_state);
         }

@@ -203,8 +203,8 @@ impl AutoMaintenance<'_> {
 
             let is_by_revoked_guest =
                 listed.guest.is_some_and(|guest| table.vault_states().distrusts(session.vault_id(), guest));
-            // In a noted series, the notes supply the preference. Otherwise, a stored preference is also what shows
-            // that a backup was scheduled.
+            // The preference inside a backup is read in two cases. Another computer's guest can state its preference
+            // nowhere else. And outside a noted series, only a stored preference shows that a backup was scheduled.
             let needs_stored_preference = !is_by_revoked_guest && (is_by_other_guest || !is_in_noted_series);
             let preference =
                 if needs_stored_preference { inputs.read_preference(session, listed, computer).await? } else { None };

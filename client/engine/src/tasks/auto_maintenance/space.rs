@@ -82,7 +82,7 @@ impl AutoMaintenance<'_> {
             saved_state.record_size(bytes, self.started_ms);
         }
         let days = self.grace_period_ms() / DAY_MS + FORECAST_DAYS;
-        // An unused quota of some stored bytes has space for the corresponding file bytes.
+        // To convert stored bytes to file bytes, ask how much would fit into an empty quota of that size.
         let to_file_bytes = |stored_bytes| Quota { limit: stored_bytes, used: 0 }.free_bytes(scheme);
         let expected_growth = to_file_bytes(saved_state.daily_growth().saturating_mul(days));
         let grace_period_bytes = self.bytes_in_grace_period().await;
@@ -137,8 +137,8 @@ impl AutoMaintenance<'_> {
         let releasable_bytes = stored_bytes.saturating_sub(needed_bytes).saturating_add(prune.planned().freed_bytes);
         let gain_divisor = if is_low_on_space { LOW_SPACE_MIN_GAIN_DIVISOR } else { MIN_GAIN_DIVISOR };
         let frees_enough = releasable_bytes > stored_bytes / gain_divisor;
-        // The new live set omits lost stripes if the repair has replaced references to them, or if neither the repair
-        // nor the plan has found one that is still needed.
+        // A prune is also worthwhile if its live set leaves out lost stripes, so that the nodes stop reporting them.
+        // That is so if the repair has replaced references to them, or if no lost stripe is still needed.
         let omits_lost_stripes = repair.has_repaired || (repair.is_lost_data_unused && !prune.planned().lacks_data);
         let is_worthwhile = omits_lost_stripes || frees_enough || self.start_or_check_prune_interval(saved_state);
         if is_worthwhile {

@@ -103,7 +103,7 @@ impl LastVersionCheck<'_> {
             return Ok(Decision::Keep);
         }
 
-        let has_vanished_files = match candidate.protected {
+        let has_protected_files = match candidate.protected {
             ProtectedFiles::Nothing => false,
             // `next` is the same backup with more files, and must lack none.
             ProtectedFiles::AllFiles => {
@@ -128,7 +128,7 @@ impl LastVersionCheck<'_> {
                 None => true,
             },
         };
-        Ok(if !has_vanished_files {
+        Ok(if !has_protected_files {
             Decision::Forget
         } else if is_removed_for_space {
             Decision::ForgetForSpace
@@ -147,9 +147,10 @@ impl LastVersionCheck<'_> {
         let reader = self.reader(backup);
         let mut differences = reader.differences(&self.reader(other));
         while let Some(difference) = differences.next().await? {
-            if let Some(old) = difference.left.filter(|old| old.kind != EntryKind::Dir)
-                && difference.right.is_none_or(|new| new.kind != old.kind || new.content != old.content)
-            {
+            let Some(old) = difference.left.filter(|old| old.kind != EntryKind::Dir) else { continue };
+            let is_stored_alike =
+                difference.right.is_some_and(|new| new.kind == old.kind && new.content == old.content);
+            if !is_stored_alike {
                 return Ok(true);
             }
         }
@@ -244,7 +245,7 @@ impl LastVersionCheck<'_> {
         let mut differences = older.differences(&newer);
         while let Some(difference) = differences.next().await? {
             let Some(new) = &difference.right else { continue };
-            // An altered file that has also moved has its good version under another key.
+            // `old` may be `None`: an altered file that has also moved has its good version under another key.
             let old = difference.left.as_ref();
             let became_unstable = old.is_some_and(was_stable_while_read) && is_unstable_after_stable_version(new);
             // The mark is a modification time. If the older backup has the same mark, its version is the altered one
@@ -253,6 +254,7 @@ impl LastVersionCheck<'_> {
             if !became_unstable && !became_altered {
                 continue;
             }
+            // The good version is needed only while the newest version still has the same problem.
             let Some(newest) = self.newest_version_of(&difference.key, later).await? else { continue };
             let is_still_unstable = became_unstable && !was_stable_while_read(&newest);
             let is_still_altered = became_altered && altered_ns(&newest).is_some();
@@ -276,7 +278,7 @@ impl LastVersionCheck<'_> {
     }
 }
 
-/// Returns whether a file stayed the same while the backup read it.
+/// Returns whether a version is *stable*: the file stayed the same while the backup read it.
 fn was_stable_while_read(entry: &Entry) -> bool {
     Attributes::changed_while_read(entry).is_none()
 }

@@ -18,6 +18,7 @@ pub(super) struct ZipNames {
 impl ZipNames {
     /// Returns the name for `key`. A name that differs from an earlier one only in case gets a number.
     pub(super) fn member_name(&mut self, key: &[u8]) -> String {
+        // Build the name one component at a time. A folder keeps the name that it has got first.
         let mut name = String::new();
         let mut end = 0;
         for part in key.split_inclusive(|byte| *byte == b'/') {

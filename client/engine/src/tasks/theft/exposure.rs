@@ -56,7 +56,13 @@ type Candidates = BTreeMap<(u8, Bytes, u64), Entry>;
 fn search_rank(key: &[u8]) -> u8 {
     let name = String::from_utf8_lossy(vault::path::name(key)).to_lowercase();
     let is_text = name.ends_with(".txt") || !name.contains('.');
-    2 * u8::from(!NAME_HINTS.iter().any(|hint| name.contains(hint))) + u8::from(!is_text)
+    let has_hint = NAME_HINTS.iter().any(|hint| name.contains(hint));
+    match (has_hint, is_text) {
+        (true, true) => 0,
+        (true, false) => 1,
+        (false, true) => 2,
+        (false, false) => 3,
+    }
 }
 
 /// Collects the small files that each state adds to the previous one. Returns false if the limit has dropped some.
@@ -65,22 +71,21 @@ async fn collect_candidates(
     states: &[State],
     candidates: &mut Candidates,
 ) -> Result<bool, SessionError> {
-    let mut number = 0;
+    let mut serial_number = 0;
     let mut has_all = true;
     for pair in states.windows(2) {
         let [older, newer] = [0, 1].map(|at| session.reader(&pair[at]).with_catalog());
         let mut differences = older.differences(&newer);
         while let Some(difference) = differences.next().await? {
-            let is_new = |new: &Entry| {
-                difference.left.as_ref().is_none_or(|old| !session.snapshot_list().same_content(old, new))
-            };
-            let new = difference
-                .right
-                .clone()
-                .filter(|new| new.kind == EntryKind::File && SEARCHED_FILE_SIZES.contains(&new.size));
-            if let Some(new) = new.filter(is_new) {
-                number += 1;
-                candidates.insert((search_rank(&difference.key), difference.key, number), new);
+            let Some(new) = difference.right else { continue };
+            if new.kind != EntryKind::File || !SEARCHED_FILE_SIZES.contains(&new.size) {
+                continue;
+            }
+            let has_new_content =
+                difference.left.as_ref().is_none_or(|old| !session.snapshot_list().same_content(old, &new));
+            if has_new_content {
+                serial_number += 1;
+                candidates.insert((search_rank(&difference.key), difference.key, serial_number), new);
                 if candidates.len() > MAX_CANDIDATES {
                     candidates.pop_last();
                     has_all = false;
@@ -129,6 +134,7 @@ impl PhraseExposure {
             timeout_at(Instant::now() + PHASE_TIMEOUT, collect_candidates(session, &states, &mut candidates)).await;
         let mut complete = unreadable.lost_entries == 0 && matches!(listed, Ok(Ok(true)));
 
+        // Read the candidates, the most likely first, until the time is up.
         let reader = session.reader(&state);
         let secrets = SecretFinder::of(session);
         let deadline = Instant::now() + PHASE_TIMEOUT;
