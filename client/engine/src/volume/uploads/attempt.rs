@@ -46,10 +46,11 @@ const MIN_BYTES_FOR_CHUNK_INDEX: u64 = 1 << 20;
 /// |---|---|---|
 /// | success | `None` | empty |
 /// | partial failure: some changes failed, and the others were committed | `Some` | not empty |
+/// | `UploadScope::NoData` has left out the changes with data, and nothing else failed | `None` | not empty |
 /// | total failure | `Some` | empty |
 #[derive(Default)]
 pub(super) struct UploadOutcome {
-    /// After a partial failure, the keys (paths) of all held changes.
+    /// If some changes failed or were out of scope, the keys (paths) of all held changes.
     pub(super) held: BTreeSet<Bytes>,
     /// Why the upload, or the first held change, has failed.
     pub(super) error: Option<UploadError>,

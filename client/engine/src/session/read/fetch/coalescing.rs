@@ -219,7 +219,7 @@ impl ReadCoalescer {
     }
 
     /// Reports that a whole file or a tree node of `len` bytes must be fetched. Small ones indicate a folder traversal,
-    /// and earn credit. Do not report single chunks, because those of a large file are small too.
+    /// and earn credit. Do not report single chunks, because the first chunk of a large file is small too.
     pub(super) fn report_needed_fetch(&self, len: u64) {
         self.policy.lock().earn(if len <= SMALL_READ_LEN { CREDIT_PER_BYTE * len } else { 0 });
     }
