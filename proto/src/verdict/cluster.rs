@@ -73,7 +73,8 @@ impl ReplicaReport<'_> {
         no_holder_knows_more_stripes && !self.may_have_missed_commits()
     }
 
-    /// Whether the replica is leaving, or has not yet compared its heads with half of the replicas.
+    /// Whether the replica is leaving or has just rejoined, or its list of stripes has not yet matched those of half of
+    /// the replicas.
     fn may_have_missed_commits(&self) -> bool {
         self.count.lags
     }
