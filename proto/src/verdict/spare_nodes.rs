@@ -68,15 +68,19 @@ impl SpareNodes {
             shortfall.reason() == Reason::Full || (shortfall.blocked > 0 && count(MemberState::Full) > 0)
         });
         let has_absent_node = count(MemberState::Away) > 0 || count(MemberState::Lost) > 0;
-        // An evicted node is no member, so only the stripes show that it is missing. The estimate of their size is not
-        // enough for that: whole stripes evidently fit where they are.
-        let needs_repair = has_absent_node || nodes.len() < max_width || !stripes.shortfalls.is_empty();
-        let is_repair_blocked = needs_repair && (dispensable_count.is_none() || is_stopped_by_full_nodes);
+        // An evicted node is no longer a member, so only the stripes show that it is missing.
+        let are_shards_missing = nodes.len() < max_width || !stripes.shortfalls.is_empty();
+        // `stripes_fit` rests on estimated sizes, and may be false although every shard has a place. So it counts only
+        // if something needs repair.
+        let stripes_fit = dispensable_count.is_some();
+        let needs_repair = has_absent_node || are_shards_missing;
+        let is_repair_blocked = needs_repair && (!stripes_fit || is_stopped_by_full_nodes);
         let is_small_cluster = members.len() - count(MemberState::Lost) < MIN_NODES_FOR_SPARE;
         let deserves_note = count(MemberState::Away) == 0 && !is_small_cluster && spare_nodes.dispensable_count == 0;
         if is_repair_blocked || deserves_note {
             // A blocked repair must be able to finish. Otherwise the goal is to repair the next failure.
             let wanted_spare_count = usize::from(!is_repair_blocked);
+            // If there are enough nodes for the widest stripe, the shortage must be one of space.
             let lacks_space = nodes.len() >= max_width + wanted_spare_count;
             let search =
                 remedies::Search { table, nodes: &nodes, stored: &stored, stripes, wanted_spare_count, lacks_space };
@@ -95,7 +99,7 @@ impl SpareNodes {
         self.dispensable_count.min(self.accepting_count.saturating_sub(scheme.n()))
     }
 
-    /// Returns the estimate that the advice on a shortage names for the stored data. No other figure may be better.
+    /// Returns the durability of the stored data while no node is spare. Callers must not show a higher one.
     #[must_use]
     pub fn stored_estimate(&self) -> Option<&DurabilityEstimate> {
         let shortage = self.shortage.as_ref().filter(|shortage| !shortage.is_small_cluster)?;
