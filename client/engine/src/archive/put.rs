@@ -169,6 +169,7 @@ impl PutRun<'_> {
         for local in &mut walk {
             match local {
                 Ok(local) => {
+                    // `local.key` is relative to `start`, so it is empty for the named path itself.
                     let key = join(top_key, &local.key);
                     let is_in_named_folder = !local.key.is_empty();
                     let path = local.path.clone();
@@ -206,9 +207,13 @@ impl PutRun<'_> {
                 Ok(())
             }
             Err(SessionError::Source(error)) => {
-                let why = |secret| format!("it holds {secret}, which all devices could then read: name it to store it");
-                let reason =
-                    SecretKind::from_error(&error).map(why).map_or(FileError::Read(error), FileError::Unsupported);
+                // A reader that finds a secret in its file, such as the recovery phrase, reports that as a read error.
+                let reason = match SecretKind::from_error(&error) {
+                    Some(secret) => FileError::Unsupported(format!(
+                        "it holds {secret}, which all devices could then read: name it to store it"
+                    )),
+                    None => FileError::Read(error),
+                };
                 self.leave_out(path, reason);
                 Ok(())
             }
@@ -226,7 +231,8 @@ impl PutRun<'_> {
         self.skip_file_error(result, is_in_named_folder, &path)
     }
 
-    /// Processes one path of the walk. A regular file is only queued for reading.
+    /// Processes one path of the walk. A regular file is only queued for reading. `key` is the full key in the vault,
+    /// whereas `local.key` is relative to the start of the walk.
     async fn process_entry(&mut self, writer: &mut Writer, local: WalkEntry, key: Vec<u8>) -> Result<(), SessionError> {
         let kind = local.metadata.file_type();
         let meta = meta(&local.metadata);
@@ -304,7 +310,8 @@ fn meta(metadata: &Metadata) -> Meta {
     Meta { mode: metadata.mode() & 0o7777, mtime_ns: metadata.mtime_ns() }
 }
 
-/// Returns whether a file's size, time and mode match the vault's entry.
+/// Returns whether a file's size, time and mode match the vault's entry. A time of 0 never matches: it means that the
+/// time is unknown, so it cannot show that the file is unchanged.
 fn is_unchanged(stored: Option<&Entry>, metadata: &Metadata) -> bool {
     let meta = meta(metadata);
     stored.is_some_and(|entry| {

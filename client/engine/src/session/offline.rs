@@ -215,7 +215,7 @@ impl Offline<'_> {
         if effect == CommitEffect::LiveFiles {
             self.save_heads(&heads);
         }
-        self.fetch_metadata_soon(heads);
+        self.schedule_fetch(heads);
     }
 
     /// Returns whether `file` should be updated to these heads, because it has neither the same ones nor newer ones.

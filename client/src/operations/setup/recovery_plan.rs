@@ -7,6 +7,9 @@
 //! together with its progress. Files that cannot go to their own paths are put *aside*, into a separate folder. A
 //! *twin* is another computer with the same device key. A plan's `losses` are mass deletions, points in the backup
 //! history at which many files vanished. They have nothing to do with the loss of the computer.
+//!
+//! This computer stores only one recovery per vault, the last one that it has begun. So saving a new plan either
+//! *continues* that *stored* recovery, or replaces it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -111,32 +114,33 @@ fn ask_for_disks<P: Prompter>(
     Ok(())
 }
 
-/// The recoveries that this computer has begun before.
-struct PreviousRecoveries {
-    /// The unfinished recovery of any computer.
-    unfinished: Option<Recovery>,
-    /// The last recovery, finished or not, if it is of the same lost computer.
-    of_same_computer: Option<Recovery>,
+/// The one stored recovery. Each field holds a copy of it if it meets the field's condition.
+struct StoredRecovery {
+    /// It is unfinished, whichever computer it recovers.
+    if_unfinished: Option<Recovery>,
+    /// It recovers the same lost computer, whether it is finished or not.
+    if_same_computer: Option<Recovery>,
 }
 
-impl PreviousRecoveries {
+impl StoredRecovery {
     fn read(vault: &VaultFolder, lost: &BackedUpComputer) -> Self {
-        let unfinished = Recovery::unfinished(vault);
-        let of_same_computer = Recovery::read(vault).ok().flatten().filter(|recovery| recovery.plan.is_for(lost));
-        Self { unfinished, of_same_computer }
+        let if_unfinished = Recovery::unfinished(vault);
+        let if_same_computer = Recovery::read(vault).ok().flatten().filter(|recovery| recovery.plan.is_for(lost));
+        Self { if_unfinished, if_same_computer }
     }
 
-    /// Returns the last recovery of the same computer, if the next plan builds on it. That is so in two cases:
+    /// Returns the stored recovery if a plan can continue it. It must be of the same computer, and one of these must
+    /// hold:
     ///
-    /// - That recovery is unfinished.
-    /// - The user has chosen a backup, whose files then replace those that the last recovery has restored.
-    fn to_continue(&self, chosen_backup: Option<&str>) -> Option<Recovery> {
-        if self.unfinished.is_some() || chosen_backup.is_some() { self.of_same_computer.clone() } else { None }
+    /// - It is unfinished.
+    /// - The user has chosen a backup, whose files then replace those that are already restored.
+    fn if_continuable(&self, chosen_backup: Option<&str>) -> Option<Recovery> {
+        if self.if_unfinished.is_some() || chosen_backup.is_some() { self.if_same_computer.clone() } else { None }
     }
 
-    /// Returns the warning that a new plan gives up the unfinished recovery, if there is one.
+    /// Returns the warning that a new plan gives up the stored recovery, if that is unfinished.
     fn abandon_note(&self) -> Option<Message> {
-        let plan = &self.unfinished.as_ref()?.plan;
+        let plan = &self.if_unfinished.as_ref()?.plan;
         let name = human::name(plan.host.as_bytes());
         let target = human::path(&plan.locations.home);
         Some(Message::plain(format!("This gives up the unfinished recovery of {name} into {target}.")))
@@ -158,36 +162,35 @@ pub(super) struct RecoveryPlanner<'a> {
 impl RecoveryPlanner<'_> {
     /// Shows plans until the user approves one. Each plan is one of three kinds:
     ///
-    /// - An unfinished recovery of the same computer into the same target is resumed with its saved plan.
-    /// - If the user has chosen a backup, or the saved plan is no longer valid, a new plan continues that recovery.
-    /// - Otherwise a new recovery begins.
+    /// - The stored recovery continues with its own plan, if it is unfinished and has the same computer and target.
+    /// - It continues with a new plan, if the user has chosen a backup or its own plan is no longer valid.
+    /// - If it cannot be continued, or has another target, a new recovery begins.
     pub(super) async fn get_approval<P: Prompter>(&self, wizard: &Wizard<'_, P>) -> Result<ApprovedRecovery, P::Error> {
         let vault = self.session.folder();
-        let previous = PreviousRecoveries::read(vault, self.lost);
+        let stored = StoredRecovery::read(vault, self.lost);
         let mut chosen_backup = self.options.backup.clone();
-        let mut target = self.initial_target(previous.to_continue(chosen_backup.as_deref()))?;
+        let mut target = self.initial_target(stored.if_continuable(chosen_backup.as_deref()))?;
         let mut disk_answers = BTreeMap::new();
         loop {
-            let earlier_in_target = previous
-                .to_continue(chosen_backup.as_deref())
+            let continued = stored
+                .if_continuable(chosen_backup.as_deref())
                 .filter(|recovery| recovery.plan.locations.home == target);
-            let abandon_note = if earlier_in_target.is_none() { previous.abandon_note() } else { None };
+            let abandon_note = if continued.is_none() { stored.abandon_note() } else { None };
             let computer = computer_at_backup(self.session, self.state, self.lost, chosen_backup.as_deref()).await?;
 
-            let reuses_earlier_plan =
-                chosen_backup.is_none() && earlier_in_target.as_ref().is_some_and(|earlier| self.can_reuse(earlier));
-            let mut recovery = match earlier_in_target {
-                Some(earlier) if reuses_earlier_plan => earlier,
-                earlier => {
-                    let mut plan = self.new_plan(earlier.as_ref(), &computer, &target, wizard.is_interactive).await?;
+            let reuses_stored_plan =
+                chosen_backup.is_none() && continued.as_ref().is_some_and(|continued| self.can_reuse_plan(continued));
+            let mut recovery = match continued {
+                Some(continued) if reuses_stored_plan => continued,
+                continued => {
+                    let mut plan = self.new_plan(continued.as_ref(), &computer, &target, wizard.is_interactive).await?;
                     ask_for_disks(wizard, &mut plan, &mut disk_answers)?;
-                    Recovery::continuing(earlier, plan)
+                    Recovery::continuing(continued, plan)
                 }
             };
-            // Nothing is left to inherit if the earlier setup has saved the settings too, and not only the plan.
-            let are_settings_saved = reuses_earlier_plan && vault.nightly_profile().exists();
+            let has_inherited_already = reuses_stored_plan && self.has_saved_settings();
             let inherited =
-                if are_settings_saved { None } else { Some(InheritedSettings::of(&computer, &recovery.plan)) };
+                if has_inherited_already { None } else { Some(InheritedSettings::of(&computer, &recovery.plan)) };
 
             let mut preview = self.build_preview(&recovery, inherited.as_ref())?;
             preview.notes.extend(abandon_note);
@@ -208,25 +211,31 @@ impl RecoveryPlanner<'_> {
         }
     }
 
-    /// Returns the folder to restore into: the one in the options, that of the `earlier` recovery, or the home folder.
-    fn initial_target(&self, earlier: Option<Recovery>) -> Result<PathBuf, SystemError> {
+    /// Returns the folder to restore into: that in the options, that of the `continued` recovery, or the home folder.
+    fn initial_target(&self, continued: Option<Recovery>) -> Result<PathBuf, SystemError> {
         if let Some(target) = &self.options.target {
             return folders::resolve_target(target);
         }
-        if let Some(earlier) = earlier {
-            return Ok(earlier.plan.locations.home);
+        if let Some(continued) = continued {
+            return Ok(continued.plan.locations.home);
         }
         let home = std::env::home_dir().ok_or(SystemError::NoHome)?;
         Ok(potluck_sys::os::canonical(&home).unwrap_or(home))
     }
 
-    /// Returns whether the plan of an `earlier` recovery is still valid.
-    fn can_reuse(&self, earlier: &Recovery) -> bool {
+    /// Returns whether a setup has got as far as saving the backup settings, which are in the nightly profile. An
+    /// interrupted setup may have saved only the plan.
+    fn has_saved_settings(&self) -> bool {
+        self.session.folder().nightly_profile().exists()
+    }
+
+    /// Returns whether the plan of the `continued` recovery is still valid.
+    fn can_reuse_plan(&self, continued: &Recovery) -> bool {
         let has_new_theft_report =
-            self.options.is_stolen && (!earlier.plan.is_stolen || self.options.since_ms.is_some());
-        // The user's answers on which separate disks have survived are saved with the nightly profile. If that was
-        // never written, plan and ask again.
-        let has_unsaved_disks = earlier.plan.has_surviving_disks() && !self.session.folder().nightly_profile().exists();
+            self.options.is_stolen && (!continued.plan.is_stolen || self.options.since_ms.is_some());
+        // The user's answers on which separate disks have survived are saved with the settings. Without those, plan
+        // and ask again.
+        let has_unsaved_disks = continued.plan.has_surviving_disks() && !self.has_saved_settings();
         !has_new_theft_report && !has_unsaved_disks
     }
 
@@ -239,19 +248,19 @@ impl RecoveryPlanner<'_> {
         wizard.ask(|prompter, rejection| prompter.ask_recovery(preview, rejection), |answer| self.validate(answer))
     }
 
-    /// Plans the recovery of `computer` into the folder `target`. `earlier` is a previous recovery into that folder.
+    /// Plans the recovery of `computer` into the folder `target`. `continued` is `None` for a new recovery.
     async fn new_plan(
         &self,
-        earlier: Option<&Recovery>,
+        continued: Option<&Recovery>,
         computer: &BackedUpComputer,
         target: &Path,
         is_interactive: bool,
     ) -> Result<recovery::RecoveryPlan, SystemError> {
-        // A theft that only the earlier plan knows of still counts, so that choosing another backup does not make a
+        // A theft that only the stored plan knows of still counts, so that choosing another backup does not make a
         // stolen computer trusted. If this run reports the theft too, `self.is_untrusted` alone decides.
-        let was_stolen_in_earlier_plan =
-            earlier.is_some_and(|earlier| earlier.plan.is_stolen) && !self.options.is_stolen;
-        let is_untrusted = self.is_untrusted || was_stolen_in_earlier_plan;
+        let was_stolen_in_stored_plan =
+            continued.is_some_and(|continued| continued.plan.is_stolen) && !self.options.is_stolen;
+        let is_untrusted = self.is_untrusted || was_stolen_in_stored_plan;
         let planning = recovery::RecoveryPlan::for_computer(
             (self.session, self.state),
             computer,
@@ -259,7 +268,7 @@ impl RecoveryPlanner<'_> {
             crate::os::may_write,
         );
         let mut plan = Box::pin(planning).await?;
-        plan.is_stolen = self.options.is_stolen || was_stolen_in_earlier_plan;
+        plan.is_stolen = self.options.is_stolen || was_stolen_in_stored_plan;
         if !is_interactive {
             // Nobody can choose a backup from before a mass deletion, so those files count as not restored.
             plan.accept_losses_without_asking();

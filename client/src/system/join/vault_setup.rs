@@ -7,8 +7,15 @@
 //! The *recovery sheet* is the paper with the recovery phrase. To *lock* a computer is to remove that phrase from it.
 //! The *cluster key* lets the founder administer the cluster. A *profile* is a backup's configuration file.
 //!
-//! Scheduled backups need a key without a passphrase. A computer with the recovery phrase creates a separate *nightly
-//! device* for them. One without the phrase *backs up itself*, which means that it uses its own device key.
+//! Scheduled backups need a key without a passphrase, the *nightly key*. It is either the key of a separate *nightly
+//! device*, or the *computer key*, which is this computer's own device key. `set_up_keys` locks the computer first, and
+//! the nightly key is then chosen as follows:
+//!
+//! | this computer | nightly key | set by |
+//! |---|---|---|
+//! | has neither the phrase nor a passphrase (`backs_up_itself`) | the computer key | `run` |
+//! | is in a recovery, which makes a nightly device needless or impossible | the computer key | `provide_nightly_key` |
+//! | any other | a nightly device | `provide_nightly_key` |
 
 use std::path::PathBuf;
 
@@ -36,7 +43,7 @@ impl LocalSetup<'_> {
     /// Sets up the vault, the nightly backup and the agent, but makes no backup. Call `start_node` first.
     ///
     /// `node_now` is the result of `start_node`. `deliver_secrets` shows the secrets to the user, and returns whether
-    /// the recovery phrase is now safe outside this computer. Later joins call it again until it has succeeded once.
+    /// the recovery phrase is now safe outside this computer. If it fails, the next join calls it again.
     pub(crate) async fn run<E: From<SystemError>>(
         &self,
         node_now: Option<NodeInfo>,
@@ -51,6 +58,7 @@ impl LocalSetup<'_> {
         // Open or create the vault, and save the user's choices.
         let session = self.open_vault_if_needed(node_now.as_ref(), options).await?;
         self.link_node_and_vault(session.as_ref(), node_now.as_ref(), is_new_vault).await?;
+        // The agent will start the nightly backup. If the user may have a cron job for that, advise removing the job.
         if has_folders && self.nightly.may_have_manual_schedule() {
             self.host.listener.report(SetupEvent::ManualScheduleMayRemain);
         }
@@ -76,6 +84,7 @@ impl LocalSetup<'_> {
             self.set_up_keys(&session, options, is_phrase_delivered).await?;
             session.close().await;
         }
+        // A computer without the phrase cannot add a nightly device. This includes one that has just been locked.
         if has_folders && self.vault.backs_up_itself().map_err(SystemError::from)? {
             self.nightly.use_computer_key(self.host)?;
         }
@@ -112,6 +121,8 @@ impl LocalSetup<'_> {
         node_now: Option<&NodeInfo>,
         is_new_vault: bool,
     ) -> Result<(), SystemError> {
+        // If an existing vault gets a node by an invite, that node replaces the vault's former one. Ask the inviter to
+        // assign the vault to the new node, and to count the former one as lost.
         if !is_new_vault
             && node_now.is_some()
             && let Some(session) = session
@@ -146,7 +157,7 @@ impl LocalSetup<'_> {
         Ok(())
     }
 
-    /// Returns whether scheduled backups already have a key on this computer.
+    /// Returns whether this computer already has a nightly key of either kind.
     fn has_nightly_key(&self) -> bool {
         self.nightly.has_device() || self.nightly.uses_computer_key()
     }
@@ -171,7 +182,7 @@ impl LocalSetup<'_> {
         is_new_vault: bool,
         has_cluster_key: bool,
     ) -> Result<Option<SetupSecrets>, SystemError> {
-        let is_sheet_due = is_new_vault || (has_recovery_phrase(session) && !self.sheet_shown_marker().exists());
+        let is_sheet_due = is_new_vault || (is_phrase_in_key_file(session) && !self.sheet_shown_marker().exists());
         if !is_sheet_due {
             return Ok(None);
         }
@@ -188,9 +199,12 @@ impl LocalSetup<'_> {
         is_phrase_delivered: bool,
     ) -> Result<(), SystemError> {
         let has_entered_phrase = options.locking == Locking::Yes && self.host.recovery_phrase.get().is_some();
-        if (is_phrase_delivered || has_entered_phrase) && has_recovery_phrase(session) {
+        let is_phrase_safe_elsewhere = is_phrase_delivered || has_entered_phrase;
+        if is_phrase_safe_elsewhere && is_phrase_in_key_file(session) {
             self.lock(session, options).await?;
         }
+        // Record this even if the phrase was not delivered, as in a run that only accepts the defaults. The marker
+        // stops later joins from offering the sheet again. It does not allow locking, so the phrase then stays here.
         record_sheet_shown(&self.vault)?;
 
         let has_folders = !options.folders.is_empty();
@@ -220,7 +234,7 @@ impl LocalSetup<'_> {
         Ok(settings)
     }
 
-    /// Gives the nightly backup a key that needs no passphrase: a new device, or else the computer's own key.
+    /// Adds a nightly device, except in the three cases below, in which the computer key is the nightly key.
     async fn provide_nightly_key(&self, session: &Session, passphrase: &Passphrase) -> Result<(), SystemError> {
         let Self { host, nightly, vault, .. } = self;
         // After a recovery, the agent may still have to revoke the lost computer and then lock this one, which then
@@ -229,13 +243,13 @@ impl LocalSetup<'_> {
         {
             return nightly.use_computer_key(*host);
         }
-        // `run` switches a locked computer to its own key.
+        // This join has just locked the computer. `run` switches it to the computer key.
         if vault.is_locked_without_passphrase()? {
             return Ok(());
         }
         match nightly.add_device(*host, session).await {
             // Adding a device is a write, which needs more nodes than reading. A recovery should not wait for them, so
-            // it uses the computer's own key.
+            // it uses the computer key.
             Err(why) if passphrase.is_none() && Recovery::unfinished(vault).is_some() => {
                 host.listener.report(SetupEvent::NightlyDeviceNotAdded(why));
                 nightly.use_computer_key(*host)
@@ -258,9 +272,10 @@ impl LocalSetup<'_> {
         if node.is_in_container() {
             return Ok(settings);
         }
-        // The agent starts at login if the node is a service, or would be one if this system supported that.
-        let wants_unavailable_service = || !self.no_service && !service::is_available();
-        let starts_at_login = node.is_service() || wants_unavailable_service();
+        // The agent starts at login if the node is a service, or if only the lack of a service manager prevents that.
+        let is_service_wanted = !self.no_service;
+        let lacks_service_manager = || !service::is_available();
+        let starts_at_login = node.is_service() || (is_service_wanted && lacks_service_manager());
         let install_error = agent.autostart.install(&program, starts_at_login, node.is_service()).err();
         let (_, start_error) = agent.start(&program)?;
         let service_error = install_error.or(start_error);
@@ -316,7 +331,8 @@ impl LocalSetup<'_> {
     }
 
     /// Returns whether an existing vault is getting a new node, and can be opened without a passphrase to announce
-    /// that.
+    /// that. It excludes a computer that was *added by code*: one that has got its access to the vault with a device
+    /// code. Such a computer neither has the phrase nor is locked, so `open_vault` would refuse it.
     fn can_announce_new_node(&self) -> Result<bool, SystemError> {
         Ok(self.node_before.is_none() && self.vault.needs_passphrase()? == Some(false) && !self.is_added_by_code())
     }
@@ -326,10 +342,8 @@ impl LocalSetup<'_> {
         const FAILED: &str = "the node runs, but the vault is not made yet";
         if self.vault.is_set_up() {
             let session = self.host.open(&self.vault, passphrase).await?;
-            // A join needs either the recovery phrase (`is_owner`), or a locked computer. The signs of the latter are
-            // that the vault's keys have been rotated, as locking does, and that this device may delete.
-            let is_locked = session.access().lock_status().epoch > 0 && session.require_prune_right().is_ok();
-            return if session.is_owner() || is_locked { Ok(session) } else { Err(SessionError::NotOwner.into()) };
+            let may_join = is_on_locked_computer(&session) || is_phrase_available(&session);
+            return if may_join { Ok(session) } else { Err(SessionError::NotOwner.into()) };
         }
         let token = match &self.admission {
             Admission::Invited(token) => Invitation::Short(token.clone()),
@@ -358,6 +372,24 @@ impl LocalSetup<'_> {
     }
 }
 
-fn has_recovery_phrase(session: &Session) -> bool {
+/// Returns whether the recovery phrase is stored on this computer, so that locking has something to remove.
+fn is_phrase_in_key_file(session: &Session) -> bool {
     session.access().lock_status().has_secret
+}
+
+/// Returns whether the session can use the recovery phrase: from the key file, or because the user has entered it.
+fn is_phrase_available(session: &Session) -> bool {
+    session.is_owner()
+}
+
+/// Returns whether the session shows the signs of a locked computer: the vault's keys have been rotated, as the first
+/// lock does, and this device may prune.
+///
+/// This holds with or without a passphrase. Two related tests need no session, and are false if the key has one:
+///
+/// - `is_locked_without_passphrase` recognizes a locked computer from its local files.
+/// - `backs_up_itself` is wider: it holds for any computer that may write and lacks the phrase, locked or not.
+fn is_on_locked_computer(session: &Session) -> bool {
+    let has_rotated_keys = session.access().lock_status().epoch > 0;
+    has_rotated_keys && session.require_prune_right().is_ok()
 }

@@ -14,7 +14,9 @@
 //! |---|---|---|
 //! | `Safely` | by default | overwritten if the vault has its contents, else *moved aside* into a dated folder |
 //! | `All` | with the option `overwrite` | overwritten |
-//! | `Only` | with the option `keep` | kept, unless the recovery of a lost computer has listed it |
+//! | `Only(list)` | with the option `keep`, and in a recovery | overwritten if it is on the list, else kept |
+//!
+//! With `keep`, the list is empty. The recovery of a lost computer passes its own list to `replace_only`.
 
 mod comparison;
 mod download;
@@ -205,6 +207,9 @@ impl<'a> FileRestorer<'a> {
     }
 
     /// Returns the id that all hard links to a file share, or `None` if the file has only one name.
+    ///
+    /// It is also `None` without the option `preserve_all`, so that each name is then restored as a separate file, and
+    /// if the entry's attributes cannot be decoded.
     pub(super) fn link_group(&self, entry: &Entry) -> Option<HardLinkId> {
         let attributes = self.attributes(entry).ok()?;
         Some((attributes.hard_link_file_system?, attributes.inode))
@@ -313,6 +318,8 @@ impl<'a> FileRestorer<'a> {
             moved_to = self.replace_policy().displace_if_needed(local_path).map_err(write_error(local_path))?;
         }
         let outcome = self.link_or_create(item, LocalContent::Missing).await?;
+        // A file can have been moved aside although the outcome is `NeedsContent`: the entry was to be a hard link, but
+        // linking has failed, so it must be downloaded after all.
         let is_local_file_gone = outcome == CreationOutcome::Done || moved_to.is_some();
         if is_local_file_gone {
             self.count_replaced(local_path, moved_to.as_deref());

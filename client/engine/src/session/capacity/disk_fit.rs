@@ -2,6 +2,8 @@
 //!
 //! Each function takes `free`, the free shard bytes of each node, and returns file bytes, which exclude parity. If too
 //! few nodes have space, an upload stores fewer parity shards, down to the scheme's `degraded_minimum` shards in all.
+//!
+//! The results are estimates. Where a function simplifies, it is conservative: a better placement may fit more.
 
 use potluck_proto::capacity::planner::capacity_for_stripes;
 use potluck_proto::stripe::Scheme;
@@ -10,7 +12,8 @@ use potluck_proto::stripe::Scheme;
 /// continue with less parity.
 pub(super) fn fit_with_reduced_parity(free: Vec<u64>, scheme: Scheme) -> u64 {
     let with_full_parity = fit_with_full_parity(free.clone(), scheme);
-    // Those stripes take at most one shard on each node, which is 1/k of their file bytes.
+    // Those stripes take at most one shard on each node, which is 1/k of their file bytes. Assume that they take this
+    // much on every node.
     let remaining_space = free.into_iter().map(|free| free.saturating_sub(with_full_parity / scheme.k() as u64));
     with_full_parity.saturating_add(capacity_for_stripes(
         remaining_space.collect(),
@@ -25,10 +28,17 @@ pub(super) fn fit_with_full_parity(free: Vec<u64>, scheme: Scheme) -> u64 {
 }
 
 /// File bytes that fit into half of the nodes' `free` space. A prune moves no more, so that backups keep the other
-/// half. Each shard of a stripe needs its own node.
+/// half.
+///
+/// The shards of a stripe have equal sizes and need separate nodes, so adding up the free space would overrate one
+/// large disk among full ones. Instead, this divides the nodes into fixed groups that can each hold a stripe. A group
+/// is full when its smallest node is, so nodes of similar size go together, and the smallest ones are left over.
+///
+/// For example, 2+2 needs groups of 3 nodes. Free space of 10, 20, 40, 60, 80, 100 and 900 gives the groups
+/// (80, 100, 900) and (20, 40, 60), and the 10 is left over. With k = 2, the result is (80 / 2 + 20 / 2) * 2 = 100.
 pub(super) fn fit_in_half_of_free_space(mut free: Vec<u64>, scheme: Scheme) -> u64 {
     free.sort_unstable();
-    // Divide the nodes into groups that can each hold a stripe, the largest first. A group's smallest node limits it.
+    // `rchunks_exact` begins with the largest nodes and drops the rest. `nodes[0]` is the smallest of its group.
     let usable_per_group = free.rchunks_exact(scheme.degraded_minimum()).map(|nodes| nodes[0] / 2);
     usable_per_group.fold(0, u64::saturating_add).saturating_mul(scheme.k() as u64)
 }

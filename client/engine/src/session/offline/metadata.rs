@@ -1,14 +1,19 @@
-//! Caches the *metadata* (tree nodes and chunk lists) of all live files in the catalog, so that a mount can show them
-//! while the cluster is unreachable. Once that is done, the heads that lead to these files are saved durably. They are
-//! the *offline state*, which a mount opens if it cannot reach the cluster.
+//! Fetches the *metadata* (tree nodes and chunk lists) of all live files into the catalog, so that a mount can show the
+//! files while the cluster is unreachable. After a complete fetch, the state's heads are saved durably. They are the
+//! *offline state*, which a mount opens if it cannot reach the cluster.
 //!
-//! A tree is fetched in *parts*: subtrees of about a thousand files, each identified by a hash (its *fingerprint*). To
-//! *survey* a part is to read all its metadata through the catalog, and to note which stripes it references.
+//! Three entry points lead to `fetch_and_save_state`, which does the work:
 //!
-//! A mount does this for every state that it reads. Any other session does it after its own commits, in the background
-//! and when it closes. The cost is proportional to what has changed.
+//! | entry point | called | fetches |
+//! |---|---|---|
+//! | `fetch_metadata` | mainly by a mount, for every state that it reads | at once |
+//! | `schedule_fetch` | after a commit of any other session | in a background task |
+//! | `finish_fetching_metadata` | when that session closes | what is left, within a timeout |
 //!
-//! `stripes_needed_offline` tells the catalog which of this metadata it must keep after a prune.
+//! A tree is fetched in *parts*: subtrees of about a thousand files, each identified by a hash (its *fingerprint*).
+//! Unchanged parts are skipped, so the cost of a fetch is proportional to what has changed.
+//!
+//! `stripes_needed_offline` tells the catalog which metadata it must keep after a prune.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -75,7 +80,7 @@ impl<'a> Offline<'a> {
         if !self.maintains_offline_state() {
             return Ok(());
         }
-        self.fetch_metadata_of(&state.newest_heads).await
+        self.fetch_and_save_state(&state.newest_heads).await
     }
 
     /// Turns the background fetching off. The caller must then call `fetch_metadata` after this session's commits.
@@ -84,7 +89,7 @@ impl<'a> Offline<'a> {
     }
 
     /// Schedules fetching the metadata of these heads in the background.
-    pub(super) fn fetch_metadata_soon(self, heads: Vec<SignedHead>) {
+    pub(super) fn schedule_fetch(self, heads: Vec<SignedHead>) {
         let fetcher = &self.session.inner.metadata_fetcher;
         if fetcher.is_left_to_mount.load(Ordering::Relaxed) {
             return;
@@ -93,16 +98,16 @@ impl<'a> Offline<'a> {
         pending.heads = heads;
         if pending.task.is_none() {
             let session = self.session.clone();
-            pending.task = Some(tokio::spawn(async move { session.offline().fetch_in_background().await }));
+            pending.task = Some(tokio::spawn(async move { session.offline().run_background_task().await }));
         }
     }
 
     /// Fetches the metadata of the last commit after a pause, and repeats that for as long as further commits arrive.
-    async fn fetch_in_background(self) {
+    async fn run_background_task(self) {
         loop {
             tokio::time::sleep(FETCH_INTERVAL).await;
             let heads = self.session.inner.metadata_fetcher.pending.lock().heads.clone();
-            self.try_fetch_metadata_of(&heads).await;
+            self.fetch_or_log(&heads).await;
             let mut pending = self.session.inner.metadata_fetcher.pending.lock();
             if are_same_heads(&pending.heads, &heads) {
                 pending.task = None;
@@ -117,20 +122,20 @@ impl<'a> Offline<'a> {
         if let Some(task) = task {
             task.abort();
         }
-        if !heads.is_empty() && tokio::time::timeout(CLOSING_TIMEOUT, self.try_fetch_metadata_of(&heads)).await.is_err()
-        {
+        if !heads.is_empty() && tokio::time::timeout(CLOSING_TIMEOUT, self.fetch_or_log(&heads)).await.is_err() {
             tracing::info!("no time is left to fetch all names for offline mounts");
         }
     }
 
-    async fn try_fetch_metadata_of(self, heads: &[SignedHead]) {
-        if let Err(error) = self.fetch_metadata_of(heads).await {
+    /// Calls `fetch_and_save_state`, and only logs a failure.
+    async fn fetch_or_log(self, heads: &[SignedHead]) {
+        if let Err(error) = self.fetch_and_save_state(heads).await {
             tracing::info!(%error, "cannot fetch all names for offline mounts");
         }
     }
 
     /// Fetches the metadata of the state with these heads, and makes it the durable offline state.
-    fn fetch_metadata_of(self, heads: &'a [SignedHead]) -> BoxFuture<'a, Result<(), SessionError>> {
+    fn fetch_and_save_state(self, heads: &'a [SignedHead]) -> BoxFuture<'a, Result<(), SessionError>> {
         Box::pin(async move {
             let mut fetched = self.session.inner.metadata_fetcher.fetched.lock().await;
             if heads.is_empty() || are_same_heads(heads, &fetched.heads) {
@@ -152,8 +157,9 @@ impl<'a> Offline<'a> {
         fetched.retain(|fingerprint| fingerprints.contains(fingerprint));
         parts.retain(|(_, part)| !fetched.contains(&node_fingerprint(part)));
 
-        // The catalog saves a part's survey only after all of the part's metadata. So a saved survey proves that the
-        // metadata is there, and a later session need not walk that part again.
+        // A part is fetched by making its *survey*, the list of the stripes that it references, because that needs all
+        // of its metadata. The catalog saves the survey last. So a saved survey proves that the metadata is there, and
+        // a later session need not fetch that part again.
         let surveys = Vec::from_iter(parts.into_iter().map(|part| reader.survey_part(part)));
         let mut surveys = stream::iter(surveys).buffer_unordered(CONCURRENT_PARTS);
         let mut last_error = None;
@@ -168,7 +174,7 @@ impl<'a> Offline<'a> {
         last_error.map_or(Ok(()), Err)
     }
 
-    /// Reads the upper levels of the state's file tree, and returns the parts below them.
+    /// Fetches the upper levels of the state's file tree, and returns the parts below them.
     async fn list_parts(self, reader: &Reader, state: &State) -> Result<Vec<(TreeLabel, Subtree)>, SessionError> {
         let mut upper_levels =
             Traversal::of_roots(reader.keys(), vec![(TreeLabel::Files, state.root.clone())]).collecting_parts();
@@ -188,8 +194,9 @@ impl<'a> Offline<'a> {
         is_loss(error) && self.session.cluster().down_or_failed_nodes().is_empty()
     }
 
-    /// Returns the stripes whose metadata must stay in the catalog even after a prune has dropped them: those of the
-    /// offline state, and of the states on which mounts have uncommitted changes, as far as the catalog has them.
+    /// Returns the stripes whose metadata must stay in the catalog even after a prune has dropped them. They are the
+    /// stripes of the offline state and of the *pinned* states, as far as the catalog has them. A mount pins a state by
+    /// recording its heads as the base of uncommitted changes.
     pub(crate) fn stripes_needed_offline(self) -> BoxFuture<'a, BTreeSet<StripeId>> {
         Box::pin(async move {
             let mut stripes = BTreeSet::new();

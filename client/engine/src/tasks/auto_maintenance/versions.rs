@@ -1,19 +1,25 @@
 //! The last safety check of retention: diffs each backup that `policy` proposes to forget against its neighbours.
 //!
 //! Such a *candidate* is compared with the backups before and after it in its series (the backups with the same signer,
-//! paths and tags). The policy says which of its files are protected:
+//! paths and tags). A candidate is *untrusted* if another computer has signed it with a guest key, such as the key for
+//! its nightly backups. A thief may have that key. `decide` applies three rules, in this order:
 //!
-//! | `ProtectedFiles` | used when | the candidate is kept if |
+//! 1. Keep a candidate that has the last good version of a file that may be corrupt in later backups. Such a file
+//!    changed while it was read, or is marked as *altered* because its change looks like damage.
+//! 2. If the candidate is untrusted or space is short, keep it if the next backup has excluded one of its files.
+//! 3. Keep a candidate that has files which the policy protects (see the table), and forget any other.
+//!
+//! | `ProtectedFiles` | used when | rule 3 keeps the candidate |
 //! |---|---|---|
 //! | `Nothing` | the next backup is older than 90 days | never |
-//! | `DeletedOrRewritten` | normally | the next backup has deleted or rewritten a file |
-//! | `NothingForLackOfSpace` | space is short | the next backup has excluded a file |
-//! | `EveryVersion` | another computer's guest made it (it is *untrusted*) | it differs from either neighbour |
-//! | `AllFiles` | the same backup follows with more files, after an undone `--erase` | that backup lacks a file |
+//! | `AllFiles` | an `--erase` was undone | if the next backup lacks one of its files |
+//! | `DeletedOrRewritten` | normally | if the next backup has deleted or rewritten a file |
+//! | `NothingForLackOfSpace` | space is short | never, but deleted or rewritten files are reported |
+//! | `EveryVersion` | the candidate is untrusted | if it differs from either neighbour, or is the first backup |
 //!
-//! An untrusted candidate is always kept if the next backup has excluded one of its files. Any candidate is kept if it
-//! has the last good version of a file that may be corrupt in later backups: one that changed while it was read, or
-//! that is marked as *altered* because its change looks like damage.
+//! An example of `AllFiles`: erasing `tax/` replaces Monday's backup with a copy that lacks this folder, and an undo
+//! brings the original back. The series then has two backups with Monday's date. The copy comes first and is the
+//! candidate, and the original is its next backup.
 
 use bytes::Bytes;
 
@@ -38,17 +44,20 @@ pub(super) struct LastVersionCheck<'a> {
 pub(super) struct RetentionOutcome {
     /// The keys of the snapshots to forget.
     pub(super) to_forget: Vec<Bytes>,
-    /// Only deleted or rewritten files would keep some candidate. It has been kept for them, or forgotten because space
-    /// is short. The warning about low space uses this.
+    /// Whether old versions of files take up space in at least one candidate. The warning about low space uses this.
+    ///
+    /// It is set if rule 3 finds deleted or rewritten files, whether the candidate is then kept or forgotten for lack
+    /// of space. It is also set if `EveryVersion` keeps a candidate.
     pub(super) has_deleted_or_rewritten_files: bool,
 }
 
 /// What the check decides for one candidate.
 #[derive(Clone, Copy)]
 enum Decision {
+    /// Keep it by rule 1 or 2, or under `AllFiles`.
     Keep,
-    /// Keep it, but only because it has deleted or rewritten files.
-    KeepForDeletedFiles,
+    /// Keep it only for versions of files that a neighbour lacks, under `DeletedOrRewritten` or `EveryVersion`.
+    KeepForOldVersions,
     /// Forget it although it has such files, because space is short.
     ForgetForSpace,
     Forget,
@@ -68,7 +77,7 @@ impl LastVersionCheck<'_> {
             }
             let series = &proposal.series[candidate.series_index];
             let decision = self.decide(candidate, series, &choices).await?;
-            if matches!(decision, Decision::KeepForDeletedFiles | Decision::ForgetForSpace) {
+            if matches!(decision, Decision::KeepForOldVersions | Decision::ForgetForSpace) {
                 outcome.has_deleted_or_rewritten_files = true;
             }
             if matches!(decision, Decision::Forget | Decision::ForgetForSpace) {
@@ -93,16 +102,20 @@ impl LastVersionCheck<'_> {
         let later = &Vec::from_iter(same_date_groups.filter_map(|group| group.last().copied()));
         // A candidate is never the last of its series.
         let next = later[0];
+
+        // Rule 1.
         if self.has_last_good_version(backup, next, later).await? {
             return Ok(Decision::Keep);
         }
-        // Keep a backup with files that were excluded afterwards, if a thief may have excluded them, or if it is
-        // removed only for space. The warning about early removal mentions only deleted files.
+
+        // Rule 2. After an untrusted backup, a thief may have excluded the files. If space is short, the user has been
+        // warned that deleted files go early, but not that excluded ones do.
         let is_removed_for_space = candidate.protected == ProtectedFiles::NothingForLackOfSpace;
         if (candidate.is_untrusted || is_removed_for_space) && self.has_excluded_files(backup, next).await? {
             return Ok(Decision::Keep);
         }
 
+        // Rule 3.
         let has_protected_files = match candidate.protected {
             ProtectedFiles::Nothing => false,
             // `next` is the same backup with more files, and must lack none.
@@ -133,7 +146,7 @@ impl LastVersionCheck<'_> {
         } else if is_removed_for_space {
             Decision::ForgetForSpace
         } else {
-            Decision::KeepForDeletedFiles
+            Decision::KeepForOldVersions
         })
     }
 
@@ -247,7 +260,8 @@ impl LastVersionCheck<'_> {
             let Some(new) = &difference.right else { continue };
             // `old` may be `None`: an altered file that has also moved has its good version under another key.
             let old = difference.left.as_ref();
-            let became_unstable = old.is_some_and(was_stable_while_read) && is_unstable_after_stable_version(new);
+            let became_unstable = old.is_some_and(|old| Stability::of(old) == Stability::Stable)
+                && Stability::of(new) == Stability::UnstableAfterStableVersion;
             // The mark is a modification time. If the older backup has the same mark, its version is the altered one
             // too.
             let became_altered = altered_ns(new).is_some() && altered_ns(new) != old.and_then(altered_ns);
@@ -256,7 +270,7 @@ impl LastVersionCheck<'_> {
             }
             // The good version is needed only while the newest version still has the same problem.
             let Some(newest) = self.newest_version_of(&difference.key, later).await? else { continue };
-            let is_still_unstable = became_unstable && !was_stable_while_read(&newest);
+            let is_still_unstable = became_unstable && Stability::of(&newest) != Stability::Stable;
             let is_still_altered = became_altered && altered_ns(&newest).is_some();
             if is_still_unstable || is_still_altered {
                 return Ok(true);
@@ -278,15 +292,24 @@ impl LastVersionCheck<'_> {
     }
 }
 
-/// Returns whether a version is *stable*: the file stayed the same while the backup read it.
-fn was_stable_while_read(entry: &Entry) -> bool {
-    Attributes::changed_while_read(entry).is_none()
+/// Whether a file stayed the same while a backup read it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stability {
+    Stable,
+    /// The file changed while it was read, but an earlier snapshot has a stable version.
+    UnstableAfterStableVersion,
+    /// The file changed while it was read, and no earlier stable version is known.
+    NeverStable,
 }
 
-/// Returns whether a file changed while the backup read it, and an earlier snapshot has a stable version.
-fn is_unstable_after_stable_version(entry: &Entry) -> bool {
-    let Some(has_earlier_stable_version) = Attributes::changed_while_read(entry) else { return false };
-    has_earlier_stable_version
+impl Stability {
+    fn of(entry: &Entry) -> Self {
+        match Attributes::changed_while_read(entry) {
+            None => Self::Stable,
+            Some(true) => Self::UnstableAfterStableVersion,
+            Some(false) => Self::NeverStable,
+        }
+    }
 }
 
 /// Returns the time with which a file is marked as altered, if it is.

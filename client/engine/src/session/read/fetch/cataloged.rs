@@ -30,6 +30,12 @@ const MAX_RUN_LEN: u64 = 1 << 20;
 const MAX_CONCURRENT_RUNS: usize = 32;
 
 /// Where a reader gets tree nodes and chunk lists.
+///
+/// | source | uses the catalog for suspect stripes | fetches from the cluster on a miss |
+/// |---|---|---|
+/// | `Cluster`, `Catalog`, `Recheck` | no | yes |
+/// | `Salvage` | yes | yes |
+/// | `CatalogOnly` | yes | no |
 #[derive(Clone, Default)]
 pub(in crate::session) enum MetadataSource {
     /// The default: from the memory cache, or else from the cluster. A session with a disk cache, such as a mount, also
@@ -158,6 +164,8 @@ impl Fetcher {
         {
             return Some(plain);
         }
+        // Other reads fill the memory cache too, without adding to the catalog. Such an object must count as a miss, so
+        // that the caller fetches and saves it. Memory stands in for the catalog only where saving has failed.
         self.cached_plaintext(&pointer.hash).filter(|_| self.has_unsaved_objects(&pointer.stripe))
     }
 
@@ -219,8 +227,9 @@ impl Fetcher {
         let stripe = run.first()?.stripe;
         let start = run.first()?.range().start;
         let end = run.iter().map(|pointer| pointer.range().end).max()?;
-        // A read that does not know the stripe's header fetches the first block with it. If the run begins after that
-        // block, fetch the header alone first. Skip this after a failed read of the stripe, as it would fail slowly.
+        // Avoid downloading the stripe's first block if the run begins after it. A read that does not know the header
+        // may fetch that block along with the header, so get the header into the cache first. Skip this after a failed
+        // read of the stripe, as it would fail slowly.
         if start >= BLOCK_LEN as u64 && !self.has_just_failed(&stripe) {
             self.cluster.reader().header(stripe).await.ok()?;
         }
