@@ -169,6 +169,7 @@ impl PutRun<'_> {
         for local in &mut walk {
             match local {
                 Ok(local) => {
+                    // `local.key` is relative to `start`, so it is empty for the named path itself.
                     let key = join(top_key, &local.key);
                     let is_in_named_folder = !local.key.is_empty();
                     let path = local.path.clone();
@@ -190,8 +191,10 @@ impl PutRun<'_> {
         Ok(())
     }
 
-    /// Reports an error that concerns only one file as a left-out path, and returns any other error. A file that
-    /// clashes with a folder in the vault is fatal if the user named it, that is, if `is_in_named_folder` is false.
+    /// Reports an error that concerns only one file as a left-out path, and returns any other error.
+    ///
+    /// A clash between a file and a folder in the vault is skipped only inside a named folder. At the named path
+    /// itself, it fails the put.
     fn skip_file_error(
         &mut self,
         result: Result<(), SessionError>,
@@ -204,9 +207,13 @@ impl PutRun<'_> {
                 Ok(())
             }
             Err(SessionError::Source(error)) => {
-                let why = |secret| format!("it holds {secret}, which all devices could then read: name it to store it");
-                let reason =
-                    SecretKind::from_error(&error).map(why).map_or(FileError::Read(error), FileError::Unsupported);
+                // A reader that finds a secret in its file, such as the recovery phrase, reports that as a read error.
+                let reason = match SecretKind::from_error(&error) {
+                    Some(secret) => FileError::Unsupported(format!(
+                        "it holds {secret}, which all devices could then read: name it to store it"
+                    )),
+                    None => FileError::Read(error),
+                };
                 self.leave_out(path, reason);
                 Ok(())
             }
@@ -224,7 +231,8 @@ impl PutRun<'_> {
         self.skip_file_error(result, is_in_named_folder, &path)
     }
 
-    /// Processes one path of the walk. A regular file is only queued for reading.
+    /// Processes one path of the walk. A regular file is only queued for reading. `key` is the full key in the vault,
+    /// whereas `local.key` is relative to the start of the walk.
     async fn process_entry(&mut self, writer: &mut Writer, local: WalkEntry, key: Vec<u8>) -> Result<(), SessionError> {
         let kind = local.metadata.file_type();
         let meta = meta(&local.metadata);
@@ -260,6 +268,7 @@ impl PutRun<'_> {
             return Ok(());
         }
 
+        // Skip an unchanged file, unless the cluster has lost some of its data.
         let old = if self.put.reread { None } else { writer.get(&key).await? };
         if let Some(old) = old.filter(|old| is_unchanged(Some(old), &local.metadata)) {
             if !dedup::needs_lost_data(writer, &old).await {
@@ -271,9 +280,9 @@ impl PutRun<'_> {
             self.reporter.report(Event::Lost { path: &local.path, nth: self.lost_file_count });
         }
 
-        match File::open(&local.path)
-            .and_then(|file| file.metadata().map(|metadata| BoundedReader::new(file, &metadata)))
-        {
+        let opened = File::open(&local.path)
+            .and_then(|file| file.metadata().map(|metadata| BoundedReader::new(file, &metadata)));
+        match opened {
             Ok(file) => {
                 // Search the file for the vault's secrets, unless the user has named it.
                 let file = file.with_secret_search((!local.is_named).then_some(self.secrets));
@@ -301,7 +310,8 @@ fn meta(metadata: &Metadata) -> Meta {
     Meta { mode: metadata.mode() & 0o7777, mtime_ns: metadata.mtime_ns() }
 }
 
-/// Returns whether a file's size, time and mode match the vault's entry.
+/// Returns whether a file's size, time and mode match the vault's entry. A time of 0 never matches: it means that the
+/// time is unknown, so it cannot show that the file is unchanged.
 fn is_unchanged(stored: Option<&Entry>, metadata: &Metadata) -> bool {
     let meta = meta(metadata);
     stored.is_some_and(|entry| {

@@ -102,7 +102,8 @@ fn ask_for_name(ui: &FormDialogue<'_>, inviter: &Inviter<'_>) -> anyhow::Result<
 pub(crate) fn cancel_invite(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let local_setup = inspect_local_node(ui)?;
     let inviter = Inviter::of(&local_setup.node)?;
-    let open_invites = inviter.pending_invites(None)?;
+    let id_to_cancel = None;
+    let open_invites = inviter.list_or_cancel(id_to_cancel)?;
     if open_invites.is_empty() {
         let form = Form::result("No invitation is open").paragraph("Each one was used, was cancelled or has run out.");
         return ui.show(form);
@@ -115,9 +116,8 @@ pub(crate) fn cancel_invite(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     form.has_no_default = true;
     let cancelled_invite = ui.ask(form, |answer| {
         let invite = open_invites.get(answer.option).context("no such invitation is open")?;
-        // Given an id, `pending_invites` cancels that invite.
         let id_to_cancel = Some(invite.id.clone());
-        inviter.pending_invites(id_to_cancel)?;
+        inviter.list_or_cancel(id_to_cancel)?;
         Ok(invite)
     })?;
     ui.show(Form::result(format!("The invitation for {} is cancelled", invitee_name(cancelled_invite))))
@@ -146,9 +146,10 @@ pub(crate) fn confirm(ui: &FormDialogue<'_>, ids: &[String]) -> anyhow::Result<(
     ui.show(Form::result("They are confirmed"))
 }
 
-/// Removes nodes and vaults from the cluster. An online node is evicted, and can never rejoin. An offline node is only
-/// declared lost, and counts again if it returns, unless `is_permanent` is set. One that was reported stolen may be
-/// evicted too.
+/// Removes nodes and vaults from the cluster.
+///
+/// A node is evicted, and can never rejoin, if it is online or `is_permanent` is set. An offline node that was reported
+/// stolen may be evicted too. Any other node is only declared lost, and counts again if it returns.
 pub(crate) fn remove(
     ui: &FormDialogue<'_>,
     node_ids: &[String],
@@ -195,6 +196,7 @@ fn confirm_and_remove(
         .consequences(&admin.preview(plan.decisions(ends_vaults_by_default))?)
         .warn_if(plan.is_final, "After this, that machine can never come back.");
     let ending_text = format!("{name} can read them for 90 more days. Then they are deleted, and their room is free.");
+    // If only vaults are removed, they always end. If nodes are removed too, the user chooses.
     if plan.nodes.is_empty() {
         form = form.warn(format!("This ends the backups. {ending_text}"));
     } else if !plan.vaults.is_empty() {

@@ -32,12 +32,12 @@ use crate::system::join::record_sheet_shown;
 /// it.
 pub(crate) async fn move_to_new_phrase(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let context = ui.context;
-    let old_profile = context.vault_folder()?.settings()?;
+    let old_settings = context.vault_folder()?.settings()?;
     // The name follows from the old vault's id, so that a later run finds the same new vault.
-    let new_folder = context.home.vault(&format!("after-{}", old_profile.vault.short()))?;
+    let new_folder = context.home.vault(&format!("after-{}", old_settings.vault.short()))?;
     ask_for_old_phrase(ui)?;
     if !new_folder.is_set_up() {
-        let token = ask_for_invitation(ui, &old_profile.cluster.to_string())?;
+        let token = ask_for_invitation(ui, &old_settings.cluster.to_string())?;
         Box::pin(create_vault(context, &new_folder, token)).await?;
     }
     let new_phrase = Box::pin(show_sheet(ui, &new_folder)).await?;
@@ -92,7 +92,7 @@ async fn show_sheet(ui: &FormDialogue<'_>, folder: &VaultFolder) -> anyhow::Resu
     let sheet = session.access().recovery_sheet()?;
     session.close().await;
     let is_new_vault = true;
-    ui.prompter().hand_over(&sheet, is_new_vault)?;
+    ui.prompter().deliver_sheet(&sheet, is_new_vault)?;
     record_sheet_shown(folder)?;
     Ok(sheet.secret.clone())
 }
@@ -107,8 +107,7 @@ fn confirm_move(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
 /// Does what `join --lock` does for the vault in `folder`: sets up its nightly backup, and removes its recovery
 /// `phrase` from this computer.
 async fn set_up_locked(ui: &FormDialogue<'_>, folder: &VaultFolder, phrase: VaultSecret) -> anyhow::Result<()> {
-    // Without an address, `via_node` only copies the context.
-    let base_context = ui.context.via_node(None);
+    let base_context = ui.context.clone();
     let new_vault_context =
         CommandContext { vault: Some(folder.name().into()), cached_phrase: OnceLock::from(phrase), ..base_context };
     let options = SetupOptions { lock: Some(true), ..SetupOptions::default() };
