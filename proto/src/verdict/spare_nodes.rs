@@ -38,6 +38,8 @@ pub struct SpareShortage {
     pub is_repair_blocked: bool,
     /// Whether there are enough nodes, but they have too little free space.
     pub lacks_space: bool,
+    /// Whether that space is missing because nodes cannot write to their disks.
+    is_due_to_storage_fault: bool,
     /// Whether the cluster is too small to have a spare node by default.
     pub(super) is_small_cluster: bool,
     /// What would end the shortage.
@@ -84,8 +86,13 @@ impl SpareNodes {
             let lacks_space = nodes.len() >= max_width + wanted_spare_count;
             let search =
                 remedies::Search { table, nodes: &nodes, stored: &stored, stripes, wanted_spare_count, lacks_space };
-            spare_nodes.shortage =
-                Some(SpareShortage { is_repair_blocked, lacks_space, is_small_cluster, remedies: search.remedies() });
+            spare_nodes.shortage = Some(SpareShortage {
+                is_repair_blocked,
+                lacks_space,
+                is_due_to_storage_fault: lacks_space && stripes.are_refusals_due_to_storage_faults(),
+                is_small_cluster,
+                remedies: search.remedies(),
+            });
         }
         spare_nodes
     }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::node_problems::storage_fault;
+use super::node_problems::{NodeProblemKind, storage_fault};
 use super::shortfall::Reason;
 use super::{Replies, shortfall, total};
 use crate::human::pluralize;
@@ -51,6 +51,8 @@ pub struct StripeTotals {
     pub unsurveyed_node_count: u64,
     /// Nodes that cannot write. Repair takes them for full.
     pub unwritable_node_count: u64,
+    /// Nodes that can write, but have no free space.
+    pub full_node_count: u64,
     /// Shards that the nodes hold.
     pub shards: u64,
     /// The remaining repair time of the busiest node, in milliseconds.
@@ -103,6 +105,7 @@ impl StripeTotals {
             may_miss_stripes: silent_count >= min_stripe_width,
             unsurveyed_node_count: count_stale_surveys(&members, replies),
             unwritable_node_count: sum(&|status| u64::from(storage_fault(status).is_some())),
+            full_node_count: sum(&|status| u64::from(NodeProblemKind::Full.find_in(status).is_some())),
             shards: sum(&|status| status.shards),
             repair_left_ms: replies.values().map(|status| status.repair_left_ms).max().unwrap_or(0),
             unblocked_repair_left_ms: unblocked_repair_times.max().unwrap_or(0),
@@ -114,10 +117,16 @@ impl StripeTotals {
         }
     }
 
-    /// Returns whether `shortfall` is reported as a lack of space while a node cannot write.
+    /// Returns whether some nodes refuse shards, and all of them do so because they cannot write.
+    #[must_use]
+    pub fn are_refusals_due_to_storage_faults(&self) -> bool {
+        self.unwritable_node_count > 0 && self.full_node_count == 0
+    }
+
+    /// Returns whether `shortfall` is reported as a lack of space, but is caused by nodes that cannot write.
     #[must_use]
     pub fn is_due_to_storage_fault(&self, shortfall: &Shortfall) -> bool {
-        shortfall.reason() == Reason::Full && self.unwritable_node_count > 0
+        shortfall.reason() == Reason::Full && self.are_refusals_due_to_storage_faults()
     }
 
     /// Like `Shortfall::message`, but names a cause that only the replies of all nodes show.

@@ -7,6 +7,9 @@ impl SpareShortage {
     /// Returns a sentence about the shortage.
     #[must_use]
     pub fn message(&self) -> &'static str {
+        if self.is_due_to_storage_fault {
+            return "No node that can write to its disk is spare, so repair would need a working disk or a new node.";
+        }
         match (self.is_repair_blocked, self.lacks_space) {
             (true, false) => "No node is spare, so repair would need a new node.",
             (true, true) => "No node with enough room is spare, so repair would need more space or a new node.",
@@ -17,7 +20,9 @@ impl SpareShortage {
 
     /// Returns that sentence for the web UI, if repair is blocked.
     pub(in crate::verdict) fn ui_message(&self) -> &'static str {
-        if self.lacks_space {
+        if self.is_due_to_storage_fault {
+            "A machine that should take the missing copies cannot write to its disk."
+        } else if self.lacks_space {
             "The other machines have too little room to replace the missing copies."
         } else {
             "No machine is spare, so replacing the missing copies would take a new one."

@@ -195,7 +195,23 @@ fn the_overview_tells_a_node_that_cannot_write_from_a_full_one() {
         assert_eq!(member.state_text(), state);
         let message = overview.stripes.shortfall_message(&overview.stripes.shortfalls[0]);
         assert!(message.contains(cause), "{message}");
+        let shortage = overview.spare_nodes.blocked_repair().unwrap().message();
+        assert_eq!(shortage.contains("working disk"), is_unwritable, "{shortage}");
     }
+}
+
+#[test]
+fn a_node_that_cannot_write_does_not_hide_a_full_one() {
+    let refusing = |is_unwritable| {
+        move |status: &mut StatusReply| {
+            status.full = true;
+            status.store = Some(StoreStatus { unwritable: Some(is_unwritable), ..StoreStatus::default() });
+        }
+    };
+    let world = storing(5, &["2+2"], GB, &[]).change([4], refusing(true)).change([3], refusing(false));
+    let stripes = world.change([1], finds_no_room).overview().stripes;
+    let message = stripes.shortfall_message(&stripes.shortfalls[0]);
+    assert!(message.contains("offer more space"), "{message}");
 }
 
 #[test]

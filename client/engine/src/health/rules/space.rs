@@ -194,8 +194,12 @@ impl HealthStatus {
     }
 
     /// Returns a node that cannot write, if fixing it would let this member store more. That is so if the disks are
-    /// the limit, or if too few nodes take shards, whatever the quota allows.
+    /// the limit, or if too few nodes take shards, whatever the quota allows. If some node is really full, fixing the
+    /// disk may not be enough, so the advice stays on space.
     fn limiting_failing_disk(&self) -> Option<&FailingDisk> {
+        if self.reports.as_ref().is_some_and(|reports| reports.overview.stripes.full_node_count > 0) {
+            return None;
+        }
         let has_too_few_nodes = self.reports.as_ref().is_some_and(do_refusals_stop_backups);
         if self.is_limited_by_quota() && !has_too_few_nodes { None } else { self.cluster_facts.failing_disks.first() }
     }

@@ -79,7 +79,7 @@ fn outlook(stripes: &StripeTotals, is_known: bool) -> (RepairStage, String) {
 
 /// Says why no node takes the rebuilt shards.
 fn space_obstacle(stripes: &StripeTotals) -> &'static str {
-    if stripes.unwritable_node_count > 0 { "A disk is unwritable" } else { LACKS_ROOM }
+    if stripes.are_refusals_due_to_storage_faults() { "A disk is unwritable" } else { LACKS_ROOM }
 }
 
 /// Rounds a duration up coarsely, because Prometheus keeps a time series for each text.

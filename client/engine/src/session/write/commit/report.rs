@@ -53,9 +53,9 @@ fn weaker_scheme_warning(session: &Session, scheme: Scheme) -> Option<String> {
 /// Returns the warning for stripes of which some shards could not be stored.
 fn missing_shards_warning(session: &Session, scheme: Scheme, losses_survived: usize) -> String {
     let nodes = if losses_survived == 1 { "node" } else { "nodes" };
-    let lack = if session.cluster().count_not_down_or_failed() < scheme.n() { "were up" } else { "had room" };
+    let lack = if session.cluster().count_not_down_or_failed() < scheme.n() { "were up for" } else { "could take" };
     format!(
-        "too few nodes {lack} for all pieces of {scheme}: until repair has made it whole, no more than \
+        "too few nodes {lack} all pieces of {scheme}: until repair has made it whole, no more than \
                  {losses_survived} {nodes} may be lost, then {}",
         scheme.m()
     )
