@@ -216,9 +216,12 @@ fn is_sign_of_binary(character: char) -> bool {
 /// Counts the ASCII letters that stand between two NULs, as they do in UTF-16 and UTF-32 of either byte order and at
 /// any offset. The other text of such a file proves nothing: the bytes of a Cyrillic letter look like binary data.
 fn count_wide_letters(bytes: &[u8]) -> usize {
-    // `&` instead of `&&` avoids branches, so that the compiler can vectorise the loop.
-    let is_wide_letter = |three: &[u8]| (three[0] == 0) & three[1].is_ascii_alphabetic() & (three[2] == 0);
-    bytes.windows(3).map(|three| usize::from(is_wide_letter(three))).sum()
+    // This runs for every byte of every small file. The compiler vectorises it only if it has no branch, so it uses `&`
+    // instead of `&&`, and an addition without an overflow check.
+    let count = bytes.array_windows().fold(0_u32, |count, [before, byte, after]| {
+        count.wrapping_add(u32::from((*before == 0) & byte.is_ascii_alphabetic() & (*after == 0)))
+    });
+    count as usize
 }
 
 /// Drops the NUL bytes, and replaces all bytes outside ASCII with spaces.
