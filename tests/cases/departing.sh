@@ -116,12 +116,12 @@ case_a_node_that_is_set_up_anew_is_offered_as_the_replacement() {
     ends 0 potluck node join "$token" --data node3 --listen "$loopback:4813" --http off --capacity 5GB --name nas
     says "its replacement, run 'potluck node lost ${old::8}' on the founder"
     start 3
-    offer="is away, and the newer node .* 'potluck node lost ${old::8}"
+    offer="is away, and the newer node .* 'potluck node lost ${old::8}'"
     eventually listed "$offer"
     # The name alone changes nothing.
     says "${old::8} .* away"
     eventually eval "grep \"\$offer\" <(potluck status)"
-    eventually eval "grep \"\$offer --data /.*/node1\" <(potluck node status --data node1)"
+    eventually eval "grep \"\$offer\" <(potluck node status --data node1)"
     ends 1 potluck node evict nas --data node1
     says "${old::16} \(zone z3, away\)"
 
