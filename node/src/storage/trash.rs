@@ -260,7 +260,7 @@ async fn reclaim_space(storage: &Arc<Storage>) -> Result<bool, StoreError> {
     Ok(deleted > 0)
 }
 
-/// Finds the garbage that was trashed at the running time `cutoff_ms` or earlier, and whose space compaction can free.
+/// Finds the garbage that was trashed at the running time `cutoff_ms` or earlier.
 fn find_reclaimable(storage: &Storage, cutoff_ms: u64) -> Reclaimable {
     let mut reclaimable = Reclaimable::default();
     let mut after = None;
@@ -269,9 +269,7 @@ fn find_reclaimable(storage: &Storage, cutoff_ms: u64) -> Reclaimable {
         let Some(last) = keys.last() else { return reclaimable };
         after = Some(*last);
         for key in keys.into_iter().filter(|key| storage.vaults.live_sets.was_trashed_as_garbage(&key.stripe)) {
-            if let Some(shard) = storage.store.with_table(|table| table.in_trash(&key))
-                && !storage.store.is_trashed_in_active_segment(&key)
-            {
+            if let Some(shard) = storage.store.with_table(|table| table.in_trash(&key)) {
                 reclaimable.add(shard.since_ms, key, shard.record_bytes);
             }
         }

@@ -5,7 +5,7 @@
 //! nothing of that. It needs a new census, and the keeper must re-read its whole shard and then pass several audits.
 //!
 //! Space returns only when a segment of the log is compacted. So copies are deleted segment by segment, and they are
-//! neither counted nor deleted in the active segment, or where that would leave too little of their segment dead.
+//! neither counted nor deleted where that would leave too little of their segment dead.
 //!
 //! Two nodes never both delete a shard on each other's proof. A node that answers an audit takes the shard out of its
 //! trash, and a copy is deleted only if it has been in the trash since before its keeper was asked. So each node would

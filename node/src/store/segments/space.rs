@@ -25,7 +25,7 @@ use super::disk::{Disk, StoreSpace};
 use super::format::RecordKind;
 use super::log::{Log, lock};
 use super::table::{LogTable, SegmentStats};
-use crate::store::{ShardKey, StoreError};
+use crate::store::StoreError;
 
 /// The reserve is a twentieth of the disk, up to `RESERVE_BYTES`, but at least three segments.
 const RESERVE_BYTES: u64 = 512 << 20;
@@ -216,12 +216,9 @@ impl SpaceAccounting {
 
     /// Returns whether deleting `bytes` of a segment's records would free their space. Only compaction frees space, so
     /// enough of the segment must then be dead for compaction to take it under urgent pressure.
-    /// Compaction skips the active segment, and a full store writes too little to seal it.
+    /// For the active segment, that happens only once it is sealed.
     #[must_use]
     pub(crate) fn would_free(&self, segment: u64, bytes: u64) -> bool {
-        if self.log.active() == Some(segment) {
-            return false;
-        }
         let mut stats = lock(&self.table).sizes.of_segment(segment);
         stats.live = stats.live.saturating_sub(bytes);
         bytes > 0 && !stats.has_unreadable_parts && has_enough_dead(&stats, SpacePressure::Urgent)
@@ -372,13 +369,6 @@ impl SegmentStore {
     #[must_use]
     pub fn capacity(&self) -> u64 {
         self.space.capacity()
-    }
-
-    /// Returns whether a shard is in the trash, and lies in the segment that is being written. Its space cannot be
-    /// reclaimed until that is sealed.
-    #[must_use]
-    pub fn is_trashed_in_active_segment(&self, key: &ShardKey) -> bool {
-        self.with_table(|table| table.in_trash(key)).is_some_and(|shard| self.log.active() == Some(shard.segment))
     }
 
     /// Changes the capacity. Returns false and changes nothing if the segment length would not suit the new capacity,

@@ -671,23 +671,6 @@ fn a_deletion_is_expected_to_free_space_exactly_when_compaction_follows() {
 }
 
 #[test]
-fn a_deletion_frees_no_space_until_its_segment_is_sealed() {
-    let disk = FaultyDisk::new(1, 32 << 20, Faults::default());
-    let store = SegmentStore::open(Arc::new(disk), options(256 << 10)).unwrap();
-    let first = stripe(0, 300_000);
-    put(&store, &first, 0).unwrap();
-    store.trash(key(&first, 0), 5).unwrap();
-    let shard = store.with_table(|table| table.in_trash(&key(&first, 0))).unwrap();
-    assert!(store.is_trashed_in_active_segment(&key(&first, 0)));
-    assert!(!store.space.would_free(shard.segment, shard.record_bytes));
-
-    for salt in 1..10 {
-        put(&store, &stripe(salt, 300_000), 0).unwrap();
-    }
-    assert!(store.space.would_free(shard.segment, shard.record_bytes));
-}
-
-#[test]
 fn reclaimable_trash_counts_as_free_space() {
     let disk = FaultyDisk::new(1, 8 << 20, Faults::default());
     let store = SegmentStore::open(Arc::new(disk.clone()), options(256 << 10)).unwrap();

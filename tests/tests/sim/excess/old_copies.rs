@@ -62,13 +62,9 @@ fn has_file_data(cluster: &SimCluster, key: &ShardKey) -> bool {
 }
 
 /// Returns the trashed copies of file data. Each is over a third of a simulated segment, so deleting it frees space. A
-/// small shard may be too little of its segment for that, and then stays. So does any in the active segment.
+/// small shard may be too little of its segment for that, and then stays.
 fn trashed_file_data(cluster: &SimCluster) -> Vec<(usize, ShardKey)> {
-    let mut copies = trashed(cluster);
-    copies.retain(|(number, key)| {
-        has_file_data(cluster, key) && !cluster.store(*number).is_trashed_in_active_segment(key)
-    });
-    copies
+    Vec::from_iter(trashed(cluster).into_iter().filter(|(_, key)| has_file_data(cluster, key)))
 }
 
 fn old_copies(cluster: &SimCluster) -> Option<OldCopies> {
