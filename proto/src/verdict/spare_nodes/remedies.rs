@@ -82,13 +82,15 @@ enum RepairOutlook {
     ByCapacities,
     /// A node is spare.
     HasSpareNode,
-    /// Repair lacks space, whatever the capacities are. So shards that are missing stay missing.
-    LacksSpace,
+    /// Repair lacks nodes or space, whatever the capacities are. So shards that are missing stay missing.
+    Blocked,
 }
 
 impl Search<'_> {
     pub(super) fn remedies(&self) -> SpareRemedies {
-        let outlook = if self.lacks_space { RepairOutlook::LacksSpace } else { RepairOutlook::ByCapacities };
+        let is_blocked_now = self.wanted_spare_count == 0;
+        let outlook =
+            if is_blocked_now || self.lacks_space { RepairOutlook::Blocked } else { RepairOutlook::ByCapacities };
         SpareRemedies {
             present: self.weakest_estimate(self.stored, &[], outlook),
             new_nodes: self.new_nodes(),
@@ -200,7 +202,7 @@ impl Search<'_> {
                 RepairOutlook::HasSpareNode => {
                     planner.estimate_for_target(scheme, transfer_ms, RebuildTarget::SpareNode)
                 }
-                RepairOutlook::LacksSpace => {
+                RepairOutlook::Blocked => {
                     let remaining = Scheme::new(scheme.k(), scheme.m().min(fewest_spare_shards)).unwrap_or(scheme);
                     planner.estimate_for_target(remaining, transfer_ms, RebuildTarget::ReplacementNode)
                 }

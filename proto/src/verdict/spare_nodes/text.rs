@@ -58,7 +58,8 @@ impl SpareShortage {
                 if recode.is_in_force { String::new() } else { format!("'potluck node scheme {scheme}', then ") };
             text += &format!(
                 " Or recode to {scheme}, which gives {}: run {choice}'potluck vault recode --narrow --prune' for each \
-                 vault. That needs room for both forms, and a vault with a scheme of its own must change that first.",
+                 vault. That needs room for both forms, and a vault with a scheme of its own first needs \
+                 'potluck vault scheme {scheme}'.",
                 chance(recode.yearly_loss)
             );
         }

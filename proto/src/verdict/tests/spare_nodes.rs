@@ -102,6 +102,19 @@ fn the_odds_count_on_no_quick_repair_while_the_spare_nodes_lack_space() {
 }
 
 #[test]
+fn the_odds_do_not_improve_when_another_node_goes_away() {
+    // One node refuses shards, so each absence costs the weakest stripes a shard that repair cannot replace.
+    let yearly_loss = |away: &[usize], by_spare: &[u64]| {
+        let world = storing(5, &["2+2"], GB, away)
+            .change([0], |status| status.full = true)
+            .change([1], finds_no_room)
+            .change([1], |status| status.stripes_by_spare = by_spare.to_vec());
+        shortage(&world).remedies.present.yearly_loss
+    };
+    assert!(yearly_loss(&[2, 3], &[1]) > yearly_loss(&[3], &[0, 1]));
+}
+
+#[test]
 fn a_small_cluster_only_learns_that_repair_would_need_a_node() {
     assert_eq!(storing(4, &["2+2"], GB, &[]).overview().spare_nodes.shortage, None);
     assert_eq!(
