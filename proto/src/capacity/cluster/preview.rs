@@ -99,8 +99,13 @@ impl CapacityModel {
     pub fn preview(&self, changes: &[ClusterChange]) -> ChangePreview {
         let mut after = self.clone();
         let moved_bytes = after.apply(changes);
-        let scheme_if_improved = scheme_with_less_data(&after).or_else(|| scheme_with_more_uptime(&after));
-        let scheme_if_grown = scheme_with_more_data(self, changes);
+        // The data may also shrink before the change takes effect. That can give another scheme than shrinking
+        // afterwards, because a new scheme is compared with the one in force: 2+2 may improve on 1+1, but not on 1+2.
+        let scheme_if_shrunk = scheme_with_scaled_data(self, changes, |bytes| bytes - bytes / 8);
+        let scheme_if_improved = scheme_with_less_data(&after)
+            .or_else(|| scheme_with_more_uptime(&after))
+            .or((scheme_if_shrunk != after.scheme()).then_some(scheme_if_shrunk));
+        let scheme_if_grown = scheme_with_scaled_data(self, changes, |bytes| bytes.saturating_add(bytes / 8));
         let scheme_if_late = scheme_with_late_successor(self, changes).filter(|scheme| *scheme != after.scheme());
         let stored_data_fits_on = |model: &Self| {
             shards_fit(
@@ -216,10 +221,10 @@ fn scheme_with_more_uptime(original: &CapacityModel) -> Option<Scheme> {
     None
 }
 
-/// Returns the scheme after the changes, if the data grows by an eighth first.
-fn scheme_with_more_data(original: &CapacityModel, changes: &[ClusterChange]) -> Scheme {
+/// Returns the scheme after the changes, if the amount of data first changes by `scale`.
+fn scheme_with_scaled_data(original: &CapacityModel, changes: &[ClusterChange], scale: fn(u64) -> u64) -> Scheme {
     let mut model = original.clone();
-    scale_data(&mut model, |bytes| bytes.saturating_add(bytes / 8));
+    scale_data(&mut model, scale);
     model.apply(changes);
     model.scheme()
 }

@@ -542,6 +542,44 @@ fn a_preview_names_the_scheme_that_comes_if_data_grows_meanwhile() {
 }
 
 #[test]
+fn a_preview_names_the_scheme_that_comes_if_data_shrinks_meanwhile() {
+    let mut model = VotingCluster::of(&[12, 24, 12]).model();
+    model.decision = replication_scheme(2).into();
+    model.has_shares = true;
+    model.is_usage_known = true;
+    let nodes = Vec::from_iter(model.member_disks.iter().map(|disk| disk.node));
+    let template = model.members[0].clone();
+    model.members.clear();
+    // Each member's megabytes offered, uptime, earned bytes, earned fraction, and bytes on each node. With the second
+    // member's uptime, 2+2 is no improvement on 1+2.
+    let members = [
+        (12, 1.0, 8_794_285.0, 0.8143, [777_984, 807_488, 802_176]),
+        (24, 0.5, 16_662_857.0, 0.7714, [2_342_144, 2_534_912, 2_500_864]),
+        (12, 1.0, 8_717_142.0, 0.8071, [247_680, 2_225_280, 2_133_376]),
+    ];
+    for (disk, (megabytes, uptime, earned_bytes, fraction, on_nodes)) in model.member_disks.iter_mut().zip(members) {
+        disk.profile.capacity = megabytes * 1_000_000;
+        disk.profile.uptime = uptime;
+        model.earned_fractions.insert(disk.profile.zone.clone(), fraction);
+        let mut member = template.clone();
+        member.account.name = disk.profile.zone.clone();
+        member.account.stored_bytes = on_nodes.iter().sum();
+        member.zone = Some(disk.profile.zone.clone());
+        member.has_share = true;
+        member.is_active = true;
+        member.earned_bytes = Some(earned_bytes);
+        member.latest_earned_bytes = Some(earned_bytes);
+        member.bytes_by_node = nodes.iter().copied().zip(on_nodes).collect();
+        for (node, bytes) in &member.bytes_by_node {
+            model.nodes.get_mut(node).unwrap().stored_bytes += bytes;
+        }
+        model.members.push(member);
+    }
+    let after = model.preview(&[ClusterChange::Join { zone: "new".into(), capacity: 20_000_000 }]);
+    assert_eq!((after.scheme, after.scheme_if_conditions_improve), ("1+2".into(), Some("2+2".into())));
+}
+
+#[test]
 fn a_preview_names_a_scheme_that_waits_only_for_full_disks() {
     let mut model = VotingCluster::of(&[240, 120, 200, 160]).model();
     model.nodes.values_mut().take(2).for_each(|machine| machine.is_full = true);
