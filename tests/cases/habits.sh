@@ -42,6 +42,17 @@ case_rclone_compares_checksums_over_webdav() {
     same "$(rclone md5sum :webdav:box | cut -c -32 | uniq -c | xargs)" "2 $(md5sum <f/a | cut -c -32)"
 }
 
+case_a_webdav_upload_may_have_any_modification_time() {
+    gateway
+    gets 201 PUT "$dav/a" -d one -H 'X-OC-Mtime: 1700000000.25' -H 'X-OC-Ctime: 1600000000.5'
+    gets 200 GET "$dav/a"
+    says '^last-modified: Tue, 14 Nov 2023 22:13:20 GMT'
+    gets 204 PUT "$dav/a" -d two -H 'X-OC-Mtime: -86400'
+    says '^x-oc-mtime: accepted'
+    never_says 'Nov 2023'
+    same "$(potluck cat a)" two
+}
+
 case_restic_restores_and_prunes_in_a_full_vault() {
     needs restic
     gateway

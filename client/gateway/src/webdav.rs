@@ -170,7 +170,7 @@ impl Operation<'_> {
         overwrite_guard: &mut Option<OverwriteGuard<'_>>,
     ) -> GatewayResult<Response> {
         let (mut head, body) = request.into_parts();
-        let PreparedBody { body, mtime_ns } = request::prepare_body(&head, body).await?;
+        let PreparedBody { body, mtime_ns } = request::prepare_body(&mut head, body).await?;
         let tree = self.find_tree().await?;
         // This finds only a file, since the path of a folder's entry ends in a slash.
         let old_entry = tree.files.get(&tree.path_in_tree).await?;
@@ -288,7 +288,7 @@ impl Operation<'_> {
     /// Commits the plan, unless it is empty. If it writes a file, that file's ETag is added to `response_headers`.
     async fn commit(&self, mut plan: ChangePlan, response_headers: &mut HeaderMap) -> GatewayResult {
         let sets_mtime = plan.mtime_ns.is_some();
-        // `dav-server` drops the modification time that Explorer sets. An empty change of properties applies it.
+        // An empty change of properties applies the modification time that Explorer sets.
         if self.method == "PROPPATCH" && sets_mtime && self.caller.require(AccessRights::ReadWrite).is_ok() {
             plan.steps.push(PlanStep::SetProperties { vault_path: self.vault_path.clone(), edits: Vec::new() });
         }
@@ -299,6 +299,8 @@ impl Operation<'_> {
         let result = Box::pin(plan.commit(&self.caller)).await;
         self.state.view_cache.lock().changed_at = Some(Instant::now());
         let Some(written_entry) = result? else { return Ok(()) };
+        // `dav-server` has described the file as it was before the commit.
+        response_headers.remove(header::LAST_MODIFIED);
         if let Ok(quoted_etag) = format!("\"{}\"", etag(&self.caller, &written_entry)).parse() {
             response_headers.insert(header::ETAG, quoted_etag);
         }

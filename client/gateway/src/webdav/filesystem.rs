@@ -345,6 +345,10 @@ impl DavFileSystem for RequestFileSystem {
         Box::pin(async { Ok(Box::new(self.file_info(b"", &self.entry(path).await?)) as _) })
     }
 
+    fn symlink_metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
+        self.metadata(path)
+    }
+
     fn create_dir<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
         Box::pin(async {
             // Lookups do not see planned steps, such as a copy's removal of its destination. So these checks are valid
@@ -451,6 +455,10 @@ struct FileInfo {
 }
 
 impl DavMetaData for FileInfo {
+    fn is_symlink(&self) -> bool {
+        false
+    }
+
     fn len(&self) -> u64 {
         self.len
     }

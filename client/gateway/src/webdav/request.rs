@@ -1,7 +1,7 @@
 //! Validates and rewrites a WebDAV request before the library `dav-server` sees it.
 //!
 //! This bounds the work that a client can cause with XML, ranges and depths. It also extracts the modification time
-//! that a client sets for a file, which WebDAV has no standard for and which `dav-server` would drop.
+//! that a client sets for a file, so that it is committed together with the file.
 
 use std::ops::Range;
 use std::time::UNIX_EPOCH;
@@ -37,9 +37,12 @@ pub(super) struct PreparedBody {
 }
 
 /// Prepares a request's body. That of a PUT is a file, and stays a stream. Any other is XML, which is read and checked.
-pub(super) async fn prepare_body(head: &Parts, body: Body) -> GatewayResult<PreparedBody> {
+pub(super) async fn prepare_body(head: &mut Parts, body: Body) -> GatewayResult<PreparedBody> {
+    let mtime_ns = header_text(&head.headers, MTIME_HEADER).and_then(parse_mtime);
+    // `dav-server` would refuse the request for a time that has a fraction or lies before 1970.
+    head.headers.remove(MTIME_HEADER);
+    head.headers.remove("x-oc-ctime");
     if head.method == "PUT" {
-        let mtime_ns = header_text(&head.headers, MTIME_HEADER).and_then(parse_mtime);
         return Ok(PreparedBody { body, mtime_ns });
     }
 
@@ -84,8 +87,6 @@ fn requested_range(headers: &HeaderMap, file_size: u64) -> GatewayResult<Option<
 /// the request is for an existing file.
 pub(super) fn sanitize_depth(head: &mut Parts, file_size: Option<u64>) -> GatewayResult {
     let headers = &mut head.headers;
-    // With this header, `dav-server` would list to any depth.
-    headers.remove("x-litmus");
     if head.method == "PROPFIND" {
         headers.entry("depth").or_insert(HeaderValue::from_static("1"));
     }
