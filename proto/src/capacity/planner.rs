@@ -30,7 +30,7 @@ mod tests;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-pub(crate) use self::durability::RebuildTarget;
+pub(crate) use self::durability::MAX_MODELLED_NODES;
 pub use self::durability::{ASSUMED_REPAIR_RATE, DurabilityEstimate, NODE_REPLACEMENT_TIME};
 pub use self::free_capacity::{FreeCapacity, capacity_for_stripes, free_shard_space, shards_fit};
 pub(crate) use self::free_capacity::{max_column_bytes, shard_space};
@@ -113,10 +113,7 @@ impl SchemePlanner {
     /// Plans for identical nodes, each in a zone of its own.
     #[must_use]
     pub fn for_identical_nodes(count: usize, uptime: f64) -> Self {
-        Self::new(vec![
-            NodeProfile { capacity: 1 << 40, zone: String::new(), uptime };
-            count.min(durability::MAX_MODELLED_NODES)
-        ])
+        Self::new(vec![NodeProfile { capacity: 1 << 40, zone: String::new(), uptime }; count.min(MAX_MODELLED_NODES)])
     }
 
     /// Returns the nodes' mean uptime.

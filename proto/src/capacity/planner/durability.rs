@@ -3,7 +3,8 @@
 //! These are methods of `SchemePlanner`, which rates schemes for a list of nodes, sorted largest first.
 //!
 //! Nodes are assumed to fail independently. Data is lost if more than m of a stripe's *holders*, the nodes that have
-//! its shards, fail before repair has finished. So the durability depends mostly on the rebuild time.
+//! its shards, fail before repair has finished. So the durability depends mostly on the rebuild time. Each
+//! rebuild uses up a spare node until the failed one is replaced, so it also depends on how many nodes are spare.
 
 use std::time::Duration;
 
@@ -37,20 +38,12 @@ const MIN_TRANSFER_MS: u64 = DAY_MS;
 const NEGLIGIBLE_CHANCE: f64 = 1e-12;
 
 /// How long people are assumed to need to add a node. A stripe that is as wide as the cluster has to wait for one.
-pub const NODE_REPLACEMENT_TIME: Duration = Duration::from_millis(30 * DAY_MS);
+pub const NODE_REPLACEMENT_TIME: Duration = Duration::from_millis(REPLACEMENT_MS);
+const REPLACEMENT_MS: u64 = 30 * DAY_MS;
 
 /// The sizes in bytes of the file whose availability is estimated, and of the vault whose durability is.
 const SAMPLE_FILE_BYTES: u64 = 1 << 30;
 const SAMPLE_VAULT_BYTES: u64 = 1 << 40;
-
-/// Where repair rebuilds the shards of a failed node.
-#[derive(Clone, Copy)]
-pub(crate) enum RebuildTarget {
-    /// A node that the cluster already has.
-    SpareNode,
-    /// A new node, which joins after `NODE_REPLACEMENT_TIME`.
-    ReplacementNode,
-}
 
 /// The estimated availability and durability of data with one scheme.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
@@ -158,45 +151,54 @@ impl SchemePlanner {
         transfer_ms: u64,
         total_bytes: u64,
     ) -> DurabilityEstimate {
-        // The rebuild can start at once only if some node that is not tiny has no shard of the stripe yet, and the
-        // data fits without the largest node.
-        let without_largest = self.nodes.iter().skip(1).map(|node| shard_space(node.capacity));
-        let has_spare_node =
-            scheme.n() < self.node_count_without_tiny() && shards_fit(without_largest, scheme.n(), total_bytes);
-        let rebuild_target = if has_spare_node { RebuildTarget::SpareNode } else { RebuildTarget::ReplacementNode };
-        self.estimate_for_target(scheme, transfer_ms, rebuild_target)
+        self.estimate_with_spares(scheme, transfer_ms, self.spare_count(scheme, total_bytes))
     }
 
-    /// Like `estimate_with_rebuild`, for a caller that knows better than the capacities whether a node is spare.
-    pub(crate) fn estimate_for_target(
+    /// Returns how many nodes can fail, the largest first, before repair has to wait for a replacement. Until then, a
+    /// node that is not tiny has no shard of the stripe yet, and `total_bytes` of shards still fit.
+    fn spare_count(&self, scheme: Scheme, total_bytes: u64) -> usize {
+        let failure_counts = Vec::from_iter(1..=self.node_count_without_tiny().saturating_sub(scheme.n()));
+        failure_counts.partition_point(|failure_count| {
+            let remaining = self.nodes.iter().skip(*failure_count).map(|node| shard_space(node.capacity));
+            shards_fit(remaining, scheme.n(), total_bytes)
+        })
+    }
+
+    /// Like `estimate_with_rebuild`, for a caller that knows better than the capacities how many nodes are spare.
+    pub(crate) fn estimate_with_spares(
         &self,
         scheme: Scheme,
         transfer_ms: u64,
-        rebuild_target: RebuildTarget,
+        spare_count: usize,
     ) -> DurabilityEstimate {
-        let replacement_ms = match rebuild_target {
-            RebuildTarget::SpareNode => 0,
-            RebuildTarget::ReplacementNode => NODE_REPLACEMENT_TIME.as_millis() as u64,
-        };
-        let rebuild_ms = (REPAIR_DELAY_MS + replacement_ms).saturating_add(transfer_ms);
+        let replacement_ms = if spare_count == 0 { REPLACEMENT_MS } else { 0 };
+        let repair_ms = REPAIR_DELAY_MS.saturating_add(transfer_ms);
+        let rebuild_ms = repair_ms.saturating_add(replacement_ms);
         let (availability, yearly_loss) = match self.narrowed_to_node_count(scheme) {
-            Some(scheme) => {
-                (self.availability(scheme, stripes_of_file(SAMPLE_FILE_BYTES)), self.yearly_loss(scheme, rebuild_ms))
-            }
+            Some(scheme) => (
+                self.availability(scheme, stripes_of_file(SAMPLE_FILE_BYTES)),
+                self.yearly_loss(scheme, repair_ms, spare_count),
+            ),
             // Fewer than k nodes cannot hold the data at all.
             None => (0.0, 1.0),
         };
         DurabilityEstimate { availability, yearly_loss, rebuild_ms, replacement_ms, scrub_ms: None }
     }
 
-    /// Returns the probability that a vault loses any data within a year.
-    fn yearly_loss(&self, scheme: Scheme, rebuild_ms: u64) -> f64 {
-        // Take the lower of two upper bounds: any m + 1 nodes of the cluster fail, or the holders of any one stripe do.
-        let cluster_rate = annual_loss_rate(self.nodes.len(), scheme.m(), rebuild_ms);
-        let stripe_rate = annual_loss_rate(scheme.n(), scheme.m(), rebuild_ms);
-        let loss_rate = cluster_rate.min(stripe_rate * stripes_of_file(SAMPLE_VAULT_BYTES) as f64);
+    /// Returns the probability that a vault loses any data within a year. `repair_ms` is the time from a failure until
+    /// its shards are rebuilt on a spare node.
+    fn yearly_loss(&self, scheme: Scheme, repair_ms: u64, spare_count: usize) -> f64 {
+        // Take the lower of two upper bounds: enough nodes of the cluster fail, or the holders of any one stripe do.
+        let loss_rate = |absorbed_failures: usize, window_ms: u64| {
+            let cluster_rate = annual_loss_rate(self.nodes.len(), scheme.m() + absorbed_failures, window_ms);
+            let stripe_rate = annual_loss_rate(scheme.n(), scheme.m(), window_ms);
+            cluster_rate.min(stripe_rate * stripes_of_file(SAMPLE_VAULT_BYTES) as f64)
+        };
+        // Failures can outrun repair, or they can use up the spare nodes and then outrun the replacements.
+        let before_repair = if spare_count == 0 { 0.0 } else { loss_rate(0, repair_ms) };
+        let before_replacement = loss_rate(spare_count, repair_ms.saturating_add(REPLACEMENT_MS));
         // This is 1 - e^(-rate), the probability of at least one loss.
-        -(-loss_rate).exp_m1()
+        -(-before_repair - before_replacement).exp_m1()
     }
 
     /// Returns a scheme without the shards that have no node; `None` if there are fewer than k nodes.
@@ -264,11 +266,13 @@ impl SchemePlanner {
     }
 }
 
-/// Returns how often in a year one of `node_count` nodes fails, and `parity` others follow before the rebuild is done.
-fn annual_loss_rate(node_count: usize, parity: usize, rebuild_ms: u64) -> f64 {
-    let chance_of_failing_during_rebuild = f64::min(ANNUAL_FAILURE_RATE * rebuild_ms as f64 / YEAR_MS, 1.0);
-    let chance_that_others_follow =
-        binomial(node_count - 1, parity) * chance_of_failing_during_rebuild.powi(parity as i32);
+/// Returns how often in a year one of `node_count` nodes fails, and `follower_count` others follow within `window_ms`.
+fn annual_loss_rate(node_count: usize, follower_count: usize, window_ms: u64) -> f64 {
+    let chance_of_failing = f64::min(ANNUAL_FAILURE_RATE * window_ms as f64 / YEAR_MS, 1.0);
+    // C(node_count - 1, follower_count) × chance^follower_count. In a large cluster, the first alone would overflow.
+    let chance_that_others_follow: f64 = (1..=follower_count)
+        .map(|follower| node_count.saturating_sub(follower) as f64 / follower as f64 * chance_of_failing)
+        .product();
     node_count as f64 * ANNUAL_FAILURE_RATE * chance_that_others_follow
 }
 

@@ -122,6 +122,20 @@ fn the_odds_count_on_a_spare_machine_only_while_the_data_fits_there() {
 }
 
 #[test]
+fn the_estimate_counts_failures_that_use_up_the_spare_nodes() {
+    let one_in =
+        |node_count, scheme| 1.0 / SchemePlanner::for_identical_nodes(node_count, 0.8).estimate(of(scheme)).yearly_loss;
+    // With an endless supply of spare nodes, these would be 1 in 1.6 million and 1 in 130 million.
+    assert_eq!((one_in(7, "3+3") / 1e3).round(), 138.0);
+    assert_eq!((one_in(9, "4+4") / 1e3).round(), 1385.0);
+    assert!(one_in(8, "3+3") > 4.0 * one_in(7, "3+3"), "a second spare node helps");
+
+    // Of two spare nodes, only one counts once the data no longer fits on the remaining six.
+    let loss = |stored| disks(&[60; 8]).estimate_with_rebuild(of("3+3"), 86_400_000, stored * MB).yearly_loss;
+    assert!(loss(320) > 4.0 * loss(250));
+}
+
+#[test]
 fn a_narrowed_scheme_needs_no_more_machines_than_are_up() {
     let schemes = [8, 6, 5, 4, 3].map(|up| narrow_scheme(of("3+5"), up).to_string());
     assert_eq!(schemes, ["3+5", "3+5", "3+4", "3+2", "3+2"]);

@@ -4,7 +4,7 @@
 use super::MIN_NODES_FOR_SPARE;
 use super::fit::{StoredStripes, UpNode};
 use crate::capacity::cluster::CapacityModel;
-use crate::capacity::planner::{DurabilityEstimate, NodeProfile, RebuildTarget, SchemePlanner, shard_space};
+use crate::capacity::planner::{DurabilityEstimate, NodeProfile, SchemePlanner, shard_space};
 use crate::coding::availability::ASSUMED_UPTIME;
 use crate::id::NodeId;
 use crate::member::{AgedNodes, MemberTable};
@@ -199,12 +199,10 @@ impl Search<'_> {
                 RepairOutlook::ByCapacities => {
                     planner.estimate_with_rebuild(scheme, transfer_ms, stored.shard_bytes() as u64)
                 }
-                RepairOutlook::HasSpareNode => {
-                    planner.estimate_for_target(scheme, transfer_ms, RebuildTarget::SpareNode)
-                }
+                RepairOutlook::HasSpareNode => planner.estimate_with_spares(scheme, transfer_ms, 1),
                 RepairOutlook::Blocked => {
                     let remaining = Scheme::new(scheme.k(), scheme.m().min(fewest_spare_shards)).unwrap_or(scheme);
-                    planner.estimate_for_target(remaining, transfer_ms, RebuildTarget::ReplacementNode)
+                    planner.estimate_with_spares(remaining, transfer_ms, 0)
                 }
             }
         });
