@@ -135,6 +135,13 @@ case_a_plan_counts_one_node_as_one() {
     never_says '1 (nodes|stripes)'
 }
 
+case_a_plan_names_the_scheme_that_identical_nodes_would_choose() {
+    ends 0 potluck cluster plan --nodes 20
+    says 'the default is 7\+7:'
+    ends 0 potluck cluster plan --disks "$(yes 1TB | head -n 20 | paste -sd,)"
+    says 'the default is 7\+7:'
+}
+
 case_a_plan_and_a_simulation_take_disk_sizes() {
     local six=1TB,1TB,1TB,1TB,1TB,1TB
     ends 0 potluck cluster plan --disks $six,1TB

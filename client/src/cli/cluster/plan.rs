@@ -98,8 +98,8 @@ struct PlannedNodes {
 /// 4. otherwise the cluster's real nodes.
 async fn planned_nodes(context: &CommandContext<'_>, plan: &PlanArgs) -> anyhow::Result<PlannedNodes> {
     let identical_nodes = |nodes| {
-        let planner = SchemePlanner::for_identical_nodes(nodes, plan.online.unwrap_or(ASSUMED_UPTIME));
-        PlannedNodes { nodes, default: planner.recommended_scheme(), planner }
+        let cluster = PlannedCluster::of_identical_nodes(nodes, plan.online.unwrap_or(ASSUMED_UPTIME));
+        PlannedNodes { nodes, planner: cluster.planner, default: cluster.scheme }
     };
     if let Some(DiskSizes(sizes)) = &plan.disks {
         let PlannedCluster { planner, scheme } = PlannedCluster::of_disks(sizes, plan.online.unwrap_or(ASSUMED_UPTIME));

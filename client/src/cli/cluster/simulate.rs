@@ -16,7 +16,7 @@ use potluck_engine::{ExitCode, human};
 use potluck_node::config::Settings;
 use potluck_node::simulate::{Churn, ClusterModel, ModelError, RareLossEstimate, SimulationReport, Trace};
 use potluck_proto::capacity::cluster::PlannedCluster;
-use potluck_proto::capacity::planner::{ASSUMED_REPAIR_RATE, SchemePlanner};
+use potluck_proto::capacity::planner::ASSUMED_REPAIR_RATE;
 use potluck_proto::coding::availability::stripes_of_file;
 use potluck_proto::human::{ByteSize, Percent, Span, decimal};
 use potluck_proto::stripe::Scheme;
@@ -194,7 +194,7 @@ impl SimulateArgs {
             Churn::Trace(trace) => (trace.founders().min(node_count), 1.0 - trace.absent_fraction()),
             Churn::Random { .. } => (node_count, self.online),
         };
-        SchemePlanner::for_identical_nodes(initial_node_count, uptime).recommended_scheme()
+        PlannedCluster::of_identical_nodes(initial_node_count, uptime).scheme
     }
 
     /// Builds the model from the arguments, with a node's default settings for the rest.

@@ -1,7 +1,7 @@
 //! Models a cluster that does not exist yet, so that a person can plan one from a list of disk sizes.
 
 use super::{CapacityModel, ClusterChange, VOTERS_LIMIT};
-use crate::capacity::planner::{NodeProfile, SchemePlanner};
+use crate::capacity::planner::{MAX_MODELLED_NODES, NodeProfile, SchemePlanner};
 use crate::coding::availability::ASSUMED_UPTIME;
 use crate::id::ClusterId;
 use crate::member::{AgedNodes, MemberTable};
@@ -40,5 +40,11 @@ impl PlannedCluster {
         }
         let widened = if uptime < ASSUMED_UPTIME { model.more_available_scheme() } else { None };
         Self { scheme: widened.unwrap_or(model.scheme()), planner }
+    }
+
+    /// Like `of_disks`, for nodes that all offer the same.
+    #[must_use]
+    pub fn of_identical_nodes(count: usize, uptime: f64) -> Self {
+        Self::of_disks(&vec![1 << 40; count.min(MAX_MODELLED_NODES)], uptime)
     }
 }
