@@ -168,7 +168,7 @@ async fn year(
         if let Some(mishap) = Mishap::draw(rng).filter(|_| may_happen) {
             judge.year.chronicle.event(day as usize, format!("{mishap:?}"));
             match mishap {
-                Mishap::Begins(trouble) => folder.begin(trouble)?,
+                Mishap::Begins(trouble) => folder.begin(trouble, desk.cluster.clock()())?,
                 Mishap::ManyDeleted => folder.delete_many()?,
                 Mishap::Scrambled => folder.scramble()?,
                 Mishap::PhotosMoved => folder.rename()?,

@@ -163,7 +163,7 @@ impl UserFiles {
         self.databases.iter().try_for_each(Database::write)
     }
 
-    pub(super) fn begin(&mut self, trouble: GapCause) -> std::io::Result<()> {
+    pub(super) fn begin(&mut self, trouble: GapCause, now_ms: u64) -> std::io::Result<()> {
         if self.troubles.contains_key(&trouble) {
             return Ok(());
         }
@@ -183,7 +183,8 @@ impl UserFiles {
             GapCause::RestlessFile => self.write(place.join("image"), 40_000),
             GapCause::Server => {
                 fs::create_dir_all(place.join("pg_twophase"))?;
-                write_dated(&place.join("postmaster.pid"), b"1", self.versions)
+                // With an old date, the folder would count as a copy that no server uses.
+                write_dated(&place.join("postmaster.pid"), b"1", now_ms / 1000)
             }
             GapCause::Rot => background::flip_a_bit(&place),
         }
