@@ -102,7 +102,7 @@ need_node() {
 # need_node_modules FOLDER: installs what its package-lock.json lists.
 need_node_modules() {
     need_node
-    npm ci --prefix "$1" --include=dev --ignore-scripts --prefer-offline --no-audit --no-fund
+    npm ci --prefix "$1" --include=dev --ignore-scripts --no-audit --no-fund
 }
 
 # offer_released VARIABLE COMMIT: exports the path of that release's program, if it is there or tests/upgrade built it.
