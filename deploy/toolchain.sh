@@ -4,8 +4,8 @@
 # The C compilers come with the headers and libraries of an old glibc, so the program needs nothing newer.
 
 GLIBC=2.17
-# The newest Rust that conda-forge has for all our systems. It is older than Cargo.toml's, so the commands that use it
-# pass --ignore-rust-version, and the program itself must compile with both.
+# The newest Rust that conda-forge has. It is older than Cargo.toml's, so the commands that use it pass
+# --ignore-rust-version, and the program itself must compile with both.
 RUST=1.96.0
 TOOLS=$PWD/target/package-tools
 
@@ -24,7 +24,7 @@ from_conda() {
 # Installs the compilers once, and makes cargo use them.
 use_toolchain() {
     local wanted=(
-        "rust=$RUST" "rust-std-aarch64-unknown-linux-gnu=$RUST"
+        "rust=$RUST"
         gcc_impl_linux-64=14 "sysroot_linux-64=$GLIBC" gcc_impl_linux-aarch64=14 "sysroot_linux-aarch64=$GLIBC"
     )
     if [ "$(uname -sm)" != "Linux x86_64" ]; then
