@@ -68,7 +68,8 @@ impl Pattern {
             notes.push(format!("{file}, line {number}"));
         }
         if self.text.starts_with('!') {
-            notes.push(format!("for a name that begins with '!', write '\\{excerpt}'"));
+            // A backslash would do too, except on Windows, where it separates folders.
+            notes.push(format!("for a name that begins with '!', write '**/{excerpt}'"));
         }
         if notes.is_empty() { format!("'{excerpt}'") } else { format!("'{excerpt}' ({})", notes.join("; ")) }
     }
@@ -341,8 +342,8 @@ mod tests {
         let exception = compile("!Old");
         assert!(!exception.matches(b"a/!Old/"));
         let shown = exception.warnings().unmatched[0].shown();
-        assert!(shown.contains(r"write '\!Old'"), "{shown}");
-        assert!(compile(r"\!Old").matches(b"a/!Old/"));
+        assert!(shown.contains("write '**/!Old'"), "{shown}");
+        assert!(compile("**/!Old").matches(b"a/!Old/"));
         assert!(!compile("!*.jpg").matches(b"a/!cover.jpg"));
     }
 
