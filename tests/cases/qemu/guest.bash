@@ -1,9 +1,9 @@
 # A Debian guest under qemu at 192.0.2.2, and its friends at 192.0.2.1. tests/machine builds the guest's disk.
 # shellcheck shell=bash disable=SC2154,SC2317 # tests/cases/run sets the variables and calls the cases.
 
-# patiently COMMAND...: it succeeds within ten minutes. Emulation is slow, and each try takes time from the guest.
+# patiently COMMAND...: it succeeds within 20 minutes. Emulation is slow, and each try takes time from the guest.
 patiently() {
-    local - deadline=$((SECONDS + 600))
+    local - deadline=$((SECONDS + 1200))
     set +x
     until "$@" >"$here.said" 2>&1; do
         [ $SECONDS -lt $deadline ] || { tail -n 10 "$here.said" && return 1; }
