@@ -45,10 +45,10 @@ const FOUR_STRIPES: usize = 40 << 20;
 #[ignore = "slow"]
 fn most_bytes_leave_the_house_once_and_half_of_them_never_come_back_in() {
     among(5, Settings::default(), async |homes| {
-        let file = noise(1, FOUR_STRIPES);
+        let file = noise(1, 2 * FOUR_STRIPES);
         let up = homes.store("file", &file).await.unwrap();
-        // The first stripe and the last one go directly, with twice the bytes.
-        assert!(up.own <= 1.6 && is_whole(&homes.cluster), "{up:?}");
+        // The first stripe, the last full one and the remainder go directly, with twice the bytes. Headers add 7 %.
+        assert!(up.own <= 1.5 && is_whole(&homes.cluster), "{up:?}");
         assert_eq!(sum(&homes.cluster, |metrics| metrics.repaired_bytes.get()), 0);
         let down = homes.restore("file", &file).await.unwrap();
         assert!(down.others < 0.65, "{down:?}");
