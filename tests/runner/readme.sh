@@ -30,7 +30,8 @@ in_bare_system() {
     local began=$SECONDS
     # shellcheck disable=SC2016 # The inner shell expands it.
     local enter='ip link set lo up; mount --bind "$0" "$0"; mount -t proc proc "$0/proc"
-        mount -t sysfs -o ro sysfs "$0/sys"; exec chroot --userspec=ann:ann "$0" "$@"'
+        mount -t sysfs -o ro sysfs "$0/sys"; mount -t tmpfs shm "$0/dev/shm"
+        exec chroot --userspec=ann:ann "$0" "$@"'
     unshare --net --mount --pid --kill-child sh -ec "$enter" "$root" \
         env --ignore-environment --chdir=$BARE_HOME/potluck HOME=$BARE_HOME PATH=/usr/local/bin:/usr/bin \
         sh -c '"$@"; exit' sh "$@"
