@@ -446,14 +446,18 @@ pub fn run_script(script: &str, patience: Duration) -> Result<FinishedProcess> {
     RunningProcess::capture(command)?.wait(patience)
 }
 
-/// A command that inherits no `POTLUCK_` variable.
+/// A command that cannot reach the home folder, settings or desktop of the user who runs the tests.
 #[must_use]
 pub fn clean(program: &Path) -> Command {
     let mut command = Command::new(program);
+    // Not even root can create a file below this path.
+    command.env("HOME", "/dev/null");
     // A job must not ask the real desktop to stay awake.
     command.envs(["DBUS_SESSION_BUS_ADDRESS", "DBUS_SYSTEM_BUS_ADDRESS"].map(|name| (name, "unix:path=/dev/null")));
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"POTLUCK_")) {
-        command.env_remove(name);
+    for (name, _) in std::env::vars_os() {
+        if ["POTLUCK_", "XDG_"].iter().any(|prefix| name.as_encoded_bytes().starts_with(prefix.as_bytes())) {
+            command.env_remove(name);
+        }
     }
     // Tests must not contact the public DHT.
     command.env("POTLUCK_DHT_BOOTSTRAP", "");
