@@ -121,13 +121,18 @@ fn a_backup_goes_on_while_two_of_five_sleep() {
         homes.cluster.stop(3).await;
         homes.cluster.stop(4).await;
         sleep(seconds(60)).await;
+        // An older stripe may have a shard on the node that stays offline.
+        let older = homes.cluster.store(0).stripes(None, 1000);
         homes.store("file", &noise(1, 100_000)).await.unwrap();
+        let mut stripes = homes.cluster.store(0).stripes(None, 1000);
+        stripes.retain(|stripe| !older.contains(stripe));
+        assert!(!stripes.is_empty());
         assert!(homes.session.scheme_choice().weak_scheme_warning().unwrap().contains("coded 2+2"));
         homes.cluster.start(3).await.unwrap();
         homes
             .cluster
             .until("the sleeper has its shards", seconds(600), |cluster| {
-                cluster.store(0).stripes(None, 1000).iter().all(|stripe| listed_indices(cluster, stripe).len() == 4)
+                stripes.iter().all(|stripe| listed_indices(cluster, stripe).len() == 4)
             })
             .await
             .unwrap();
