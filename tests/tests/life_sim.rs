@@ -118,6 +118,13 @@ fn a_member_that_gives_nothing_and_takes_all_costs_nobody_a_share() {
     assert_eq!(life::run_life(&Script::greedy(sim::seed(1))).unwrap().faults, []);
 }
 
+/// In this life, other files fill two of three disks. The shares shrink with the usable space, so both run out.
+#[test]
+#[ignore = "slow"]
+fn a_backup_blames_full_disks_and_not_the_share() {
+    assert_eq!(life::run_life(&Script::generate(26_672_589)).unwrap().faults, []);
+}
+
 #[test]
 fn a_device_that_uses_every_right_against_its_vault_costs_it_nothing() {
     let report = life::run_life(&Script::with_theft(sim::seed(1))).unwrap();

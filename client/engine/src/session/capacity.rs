@@ -146,11 +146,14 @@ impl Capacity<'_> {
     /// bytes clearly fit.
     pub(crate) async fn free_file_bytes_unless_ample(self, new_bytes: u64) -> Option<u64> {
         let scheme = self.session.scheme_choice().effective();
+        let table = self.session.cluster().members().table();
         // The member table gives each node's usage only in steps of 1/`FILL_PARTS`, so allow for an error of two steps.
-        let uncertainty =
-            SchemePlanner::of(&self.session.cluster().members().table()).capacity(scheme) / FILL_PARTS * 2;
+        let uncertainty = SchemePlanner::of(&table).capacity(scheme) / FILL_PARTS * 2;
+        // Other files can fill a node's disk while its usage is still far below its capacity.
+        let with_space = table.members().filter(|record| !record.leaving && !record.full);
+        let certainly_free = with_space.map(|record| free_shard_space(record, None)).collect();
         let fit_after_overhead = |free| fit_with_reduced_parity(free, scheme) / 10 * USABLE_TENTHS;
-        if new_bytes.saturating_add(uncertainty) <= fit_after_overhead(self.shard_space_from_table()) {
+        if new_bytes.saturating_add(uncertainty) <= fit_after_overhead(certainly_free) {
             return None;
         }
         Some(fit_after_overhead(shard_space_from_replies(&self.session.cluster().reports().status().await)))

@@ -250,9 +250,9 @@ impl BackupPass<'_> {
         let remaining_bytes = sizes.values().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
         let total_bytes = remaining_bytes.saturating_add(self.unchecked_bytes);
         // The nodes are asked for their exact free space only if the backup may exceed it. `node_limit` is that space,
-        // if it is a tighter limit than the quota.
+        // unless the quota is the tighter limit. If both are used up, a larger quota would not help.
         let node_limit =
-            session.capacity().free_file_bytes_unless_ample(total_bytes).await.filter(|bytes| *bytes < free.in_quota);
+            session.capacity().free_file_bytes_unless_ample(total_bytes).await.filter(|bytes| *bytes <= free.in_quota);
         let free_bytes = node_limit.unwrap_or(free.in_quota).saturating_sub(self.unchecked_bytes);
         self.space = SpaceCheck::Enough;
         if remaining_bytes <= free_bytes {
