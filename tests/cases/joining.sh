@@ -612,7 +612,10 @@ case_the_node_becomes_a_service_and_so_does_the_agent() {
         install /dev/stdin /usr/local/bin/newer
     mv /usr/local/bin/{newer,potluck}
     ends 0 as ann potluck join --yes --no-backup
-    says 'is newer'
+    says '^note: the service keeps .* is newer'
+    ends 0 as ann potluck join --yes --no-backup --json
+    says '^\{"note":"the service keeps .* is newer'
+    never_says '^[^{]'
     grep -q 10.0.0 /usr/local/bin/potluck
     as ann potluck leave --yes --force
     silent find $units /etc/systemd/system /etc/sysctl.d -type f -name '*potluck*'

@@ -74,7 +74,7 @@ impl SetupListener for CommandContext<'_> {
     fn report(&self, event: SetupEvent<'_>) {
         let screen = self.screen;
         match event {
-            SetupEvent::ChildWarnings(lines) => eprint!("{lines}"),
+            SetupEvent::ChildWarnings(lines) => screen.relay(lines),
             // The setup has searched for what the thief of a stolen computer could read. `knows_time` is set if the
             // user has dated the theft.
             SetupEvent::PhraseExposureSearched { exposure, knows_time } => {

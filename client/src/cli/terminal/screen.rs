@@ -197,6 +197,17 @@ impl Screen {
         }
     }
 
+    /// Repeats the standard error of a child process, so that its lines too become objects with `--json`.
+    pub(crate) fn relay(&self, standard_error: &str) {
+        for line in standard_error.lines() {
+            match line.split_once(": ") {
+                Some(("warning", text)) => self.warn(text),
+                Some(("note", text)) if self.json => self.inform(text),
+                _ => self.inform(line),
+            }
+        }
+    }
+
     /// Sets the source from which later messages name the offline nodes.
     pub(crate) fn track_offline_nodes(&self, absentees: AbsentMembers) {
         *self.absentees.lock() = Some(absentees);
