@@ -110,9 +110,13 @@ fn a_friends_own_upload_slows_no_backup() {
 #[test]
 #[ignore = "slow"]
 fn repair_does_not_wait_for_the_slowest_holder() {
-    let repair = repairing::repair(seed(), &[20.0, 20.0, 20.0, 0.3], 80 << 20).unwrap();
-    // The slowest line takes three minutes for one shard.
-    assert!(repair.seconds < 55.0, "{repair:?}");
+    // With this seed, the slowest holder begins a repair before any node has measured its uplink.
+    const SLOWEST_BEGINS: u64 = 26_672_586;
+    for seed in [seed(), SLOWEST_BEGINS] {
+        let repair = repairing::repair(seed, &[20.0, 20.0, 20.0, 0.3], 80 << 20).unwrap();
+        // The slowest line takes three minutes for one shard.
+        assert!(repair.seconds < 55.0, "seed {seed}: {repair:?}");
+    }
 }
 
 #[test]

@@ -176,9 +176,12 @@ impl RepairLinks {
         Duration::from_secs_f64(seconds.min(MAX_REPAIR_TIME.as_secs_f64()))
     }
 
-    /// Returns how long this repair would take. That is longer than usual if it needs a slow or busy source.
+    /// Returns how long this repair would take. That is longer than usual if it needs a slow or busy source. The
+    /// uplink's rate counts too, because a slow node that is always overtaken finishes no repair to learn from.
     pub(crate) fn expected_time(&self, repair: &SharedRepair, now: Instant) -> Duration {
-        self.repair_time(repair.shard_len).max(self.fetch_time(repair, now).min(MAX_EXPECTED_FETCH_TIME))
+        let fetch_time = self.fetch_time(repair, now).min(MAX_EXPECTED_FETCH_TIME);
+        let send_time = self.uplink.send_time(repair.shard_len.into()).min(MAX_REPAIR_TIME);
+        self.repair_time(repair.shard_len).max(fetch_time).max(send_time)
     }
 
     /// Records a finished repair. The estimate falls at once but rises slowly, since a quick repair shows what an idle

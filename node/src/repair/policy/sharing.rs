@@ -107,13 +107,15 @@ pub(crate) struct RebuildReservations(Mutex<BTreeMap<(StripeId, usize), Rebuilde
 
 impl RebuildReservations {
     /// Tries to reserve a shard for the node that makes the `offer`. Returns whether that node may rebuild it.
-    /// The current rebuilder is assumed to need at least as long again as it has spent, whatever its own estimate was.
+    /// The current rebuilder is assumed to need at least as long again as it has spent, whatever its own estimate is.
+    /// It repeats its offer while it works, and so corrects that estimate once it has measured its uplink.
     pub(crate) fn assign(&self, shard: (StripeId, usize), offer: RebuildOffer, now: Instant) -> bool {
         let RebuildOffer { node, estimate, if_reserved } = offer;
         let mut reservations = self.0.lock();
         reservations.retain(|_, rebuilder| now - rebuilder.since < RESERVATION_TIMEOUT);
-        if let Some(rebuilder) = reservations.get(&shard) {
+        if let Some(rebuilder) = reservations.get_mut(&shard) {
             if rebuilder.node == node {
+                rebuilder.estimate = estimate;
                 return true;
             }
             let spent = now - rebuilder.since;
@@ -146,6 +148,9 @@ mod tests {
         assert_eq!([assign(1, 1, 10, 0), assign(1, 2, 8, 15), assign(1, 2, 8, 19)], [true, false, true]);
         assert_eq!([assign(2, 1, 100, 20), assign(2, 2, 8, 21), assign(2, 1, 100, 22)], [true, true, false]);
         assert_eq!([assign(3, 1, 9000, 30), assign(3, 2, 9000, 1800), assign(3, 2, 9000, 1900)], [true, false, true]);
+        // The first node finds that its uplink is slower than it assumed.
+        assert_eq!([assign(4, 1, 28, 2000), assign(4, 2, 28, 2005)], [true, false]);
+        assert_eq!([assign(4, 1, 180, 2010), assign(4, 2, 28, 2011)], [true, true]);
     }
 
     #[test]
