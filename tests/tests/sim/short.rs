@@ -174,13 +174,16 @@ fn the_verdict_names_a_wiped_disk_and_each_side_of_a_split_tells_what_it_sees() 
         cluster.start(3).await.unwrap();
         says(&cluster, 0, "Yes. The data tolerates two node failures.", &["no", "careful"]).await;
         cluster.destroy(4).await;
+        let lost_shards = writer.put.keys().filter(|stripe| !whole(&cluster, stripe, scheme())).count() as u64;
         cluster.settled(seconds(60)).await.unwrap();
         cluster.start(4).await.unwrap();
         let repairs =
             format!("Yes, and repair rebuilds what was on the disk of {}: 1 minute left.", label(&cluster, 4));
         assert_eq!(says(&cluster, 0, &repairs, &["no", "careful"]).await["verdict"]["may_fail"], 1);
         let is_whole = |cluster: &SimCluster| writer.put.keys().all(|stripe| whole(cluster, stripe, scheme()));
-        cluster.until("all is whole", LAZY, is_whole).await.unwrap();
+        // A repair ends with a proof, which can wait for the small budget long after its shard has arrived.
+        let proved = |cluster: &SimCluster| cluster.running().map(|node| node.status().repaired_shards).sum::<u64>();
+        cluster.until("all is whole", LAZY, |it| is_whole(it) && proved(it) >= lost_shards).await.unwrap();
         says(&cluster, 0, "Yes. The data tolerates two node failures.", &["no", "careful"]).await;
 
         tokio::time::sleep(seconds(120)).await;

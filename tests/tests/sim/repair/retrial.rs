@@ -18,8 +18,12 @@ fn a_shard_that_has_failed_an_audit_counts_again_only_if_all_of_it_is_sound() {
         writer.put(scheme, 4 << 20).await.unwrap();
         tokio::time::sleep(seconds(60)).await;
         let stripe = *writer.put.keys().next().unwrap();
-        let holders =
-            (0..5).filter_map(|number| Some((number, cluster.store(number).shards_of(&stripe).first()?.index)));
+        // The doubter is the first holder, which repairs damage anyway. Another one would race it to a second target.
+        let view = cluster.node(0).unwrap().membership().view();
+        let holders = view.ring.stripe_preference_list(&stripe, scheme).take(scheme.n()).into_iter().map(|home| {
+            let number = (0..5).find(|number| cluster.id(*number) == home).unwrap();
+            (number, cluster.store(number).shards_of(&stripe)[0].index)
+        });
         let [(doubter, _), sound, damaged, ..] = Vec::from_iter(holders)[..] else { panic!("too few holders") };
         assert!(cluster.damage_one_byte(damaged.0, ShardKey { stripe, index: damaged.1 }));
         for (number, index) in [sound, damaged] {
