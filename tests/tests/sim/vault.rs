@@ -100,7 +100,7 @@ fn what_a_disk_has_spoiled_is_found_by_a_check_and_rebuilt() {
         for number in 0..3 {
             for stripe in cluster.store(number).stripes(None, usize::MAX) {
                 for held in cluster.store(number).shards_of(&stripe) {
-                    spoiled += u64::from(cluster.damage_one_byte(number, ShardKey { stripe, index: held.index }));
+                    spoiled += u64::from(cluster.damage(number, ShardKey { stripe, index: held.index }));
                 }
             }
         }
