@@ -16,6 +16,7 @@ use rand::RngExt;
 
 use super::forecast::ClusterChange;
 use super::{MONTH, MembershipLife};
+use crate::shards::listed_indices;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -68,8 +69,8 @@ impl MembershipLife {
     }
 
     /// Handles the one case in which the absence of the member `away` may stop backups: the cluster keeps two copies,
-    /// and repair has filled a disk so that only one node has room. Checks that every member's `status` names the cause
-    /// and a capacity, and gives the disk exactly that capacity.
+    /// repair has filled a disk so that only one node has room, and some data still has one copy. Checks that every
+    /// member's `status` names the cause and a capacity, and gives the disk exactly that capacity.
     async fn enlarge_disk_filled_by_repair(&mut self, away: usize) -> anyhow::Result<()> {
         let cluster = &self.desk.cluster;
         let is_full = |at: &usize| cluster.node(self.members[*at].machine).is_some_and(|node| node.status().full);
@@ -77,7 +78,11 @@ impl MembershipLife {
         let smallest_full = (0..self.members.len()).filter(is_full).min_by_key(|at| self.members[*at].capacity);
         let Some(full) = smallest_full else { return Ok(()) };
         let has_repaired = cluster.running().any(|node| node.status().repaired_shards > 0);
-        if count_with_room != 1 || !has_repaired || self.scheme().await?.n() != 2 {
+        let is_repair_unfinished = cluster
+            .running()
+            .flat_map(|node| node.store().stripes(None, usize::MAX))
+            .any(|stripe| listed_indices(cluster, &stripe).len() == 1);
+        if count_with_room != 1 || !has_repaired || !is_repair_unfinished || self.scheme().await?.n() != 2 {
             return Ok(());
         }
 
