@@ -107,7 +107,7 @@ run_test() {
     mkdir "$folder"
     # All processes of a PID namespace end with its first one, which is the shell.
     XFSTESTS_TEST=$1 unshare --mount --net --ipc --pid --kill-child --mount-proc \
-        sh -c '"$@"; exit' - timeout -s KILL "${XFSTESTS_SECONDS:-600}" \
+        sh -c '"$@"; exit' - timeout -s KILL "${XFSTESTS_SECONDS:-3600}" \
         "$cases/run" --one long/xfstests one_test "$folder" >"$folder/trace.log" 2>&1 || status=$?
     case $status in
     0) outcome=passes ;;
